@@ -19,7 +19,7 @@ struct Head {
 
 #[derive(Deserialize)]
 struct Socket {
-    #[serde(default = "NetConf::usual_socket")]
+    #[serde(default = "NetConf::default_socket")]
     socket: String,
 }
 

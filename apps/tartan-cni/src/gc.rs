@@ -14,7 +14,7 @@ use crate::failure::{Failure, code};
 pub(crate) struct GcConf {
     /// The runtime's network: others have GCs of their own.
     pub(crate) name: ListName,
-    #[serde(default = "NetConf::usual_socket")]
+    #[serde(default = "NetConf::default_socket")]
     pub(crate) socket: String,
     #[serde(default, rename = "cni.dev/valid-attachments", deserialize_with = "said")]
     valid: Option<Vec<Attachment>>,

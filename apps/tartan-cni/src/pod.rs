@@ -1,6 +1,6 @@
 //! Which pod a container is.
 
-use tartan_api::container::pod_named;
+use tartan_api::container::pod_name_for;
 use tartan_model::{ContainerId, NameError, PodName};
 
 use crate::environment::PodArgs;
@@ -15,7 +15,7 @@ pub(crate) fn identity(args: &PodArgs, container: &ContainerId) -> Result<PodNam
             name: name.parse().map_err(refused)?,
         });
     }
-    let pod = pod_named(args.name.as_deref().unwrap_or_default(), container).map_err(refused)?;
+    let pod = pod_name_for(args.name.as_deref().unwrap_or_default(), container).map_err(refused)?;
     match &args.namespace {
         Some(namespace) => Ok(PodName { namespace: namespace.parse().map_err(refused)?, ..pod }),
         None => Ok(pod),

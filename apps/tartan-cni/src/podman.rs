@@ -39,7 +39,7 @@ pub(crate) fn command(verb: &str, netns: Option<&str>, deadline: Instant) -> Ser
 fn create(text: &[u8]) -> Served {
     refuse_rootless()?;
     let network: netavark::Network = config::from_json(text)?;
-    let created = netavark::created(&network, config::from_json(text)?).map_err(refused)?;
+    let created = netavark::complete_network(&network, config::from_json(text)?).map_err(refused)?;
     if network.options.get("network").is_none_or(|name| name == "default") {
         // podman shows the plugin's standard error to the user.
         eprintln!(

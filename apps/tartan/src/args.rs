@@ -5,11 +5,8 @@ mod migrate;
 mod policy;
 mod setup;
 
-use std::collections::BTreeSet;
-use std::fs;
-use std::io::ErrorKind;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
@@ -18,14 +15,13 @@ use tartan_objects::label::LabelChange;
 use tartan_objects::network::Preset;
 use tartan_objects::object::ObjectKind;
 
-use crate::get::Listing;
-use crate::kubectl::Kubectl;
-use crate::kubernetes::{CreateNetwork, InstallCni, Manifest, ServeMetrics};
-use crate::lab::Lab;
-use crate::mesh::{EncryptionVerb, MeshVerb};
-use crate::output::Output;
-use crate::suggest::did_you_mean;
-use crate::usage::{Usage, preset};
+use crate::client::target::Shared;
+use crate::commands::get::Listing;
+use crate::commands::kubernetes::{CreateNetwork, InstallCni, Manifest, ServeMetrics};
+use crate::commands::lab::Lab;
+use crate::commands::mesh::{EncryptionVerb, MeshVerb};
+use crate::input::suggest::did_you_mean;
+use crate::input::usage::{Usage, preset};
 
 pub(crate) use flows::{FlowsArgs, SuggestArgs, UiArgs, UnusedArgs};
 pub(crate) use migrate::Migrate;
@@ -34,10 +30,6 @@ pub(crate) use setup::{Init, Join, NetworkVerb, SetupPlaces};
 
 /// The agent's configuration, unless another file is named.
 pub(crate) const CONFIG: &str = "/etc/tartan/tartand.toml";
-/// The heading of the flags that every command has.
-pub(crate) const GLOBAL: &str = "Global options";
-/// The environment variable that names the agent's socket.
-const SOCKET_VARIABLE: &str = "TARTAN_SOCKET";
 
 /// Inspect and configure the container network of this node and its cluster.
 #[derive(Debug, Parser)]
@@ -60,26 +52,6 @@ pub(crate) struct Cli {
     pub(crate) shared: Shared,
     #[command(subcommand)]
     pub(crate) verb: Verb,
-}
-
-/// Flags that go with every verb, before or behind it.
-#[derive(Debug, Args)]
-pub(crate) struct Shared {
-    /// Output format; yaml is for commands that print objects
-    #[arg(short, long, global = true, help_heading = GLOBAL, value_enum, value_name = "FORMAT", default_value_t)]
-    pub(crate) output: Output,
-    /// The agent's socket [env: TARTAN_SOCKET] [default: /run/tartan/tartand.sock]
-    #[arg(long, global = true, help_heading = GLOBAL, value_name = "PATH")]
-    pub(crate) socket: Option<PathBuf>,
-    /// Query an agent in this lab; most commands require --node
-    #[arg(long, global = true, help_heading = GLOBAL, value_name = "LAB")]
-    pub(crate) lab: Option<String>,
-    /// The lab node whose agent to query
-    #[arg(long, global = true, help_heading = GLOBAL, value_name = "NODE")]
-    pub(crate) node: Option<String>,
-    /// The cluster whose agents are asked, if kubectl has called the program.
-    #[arg(skip)]
-    pub(crate) cluster: Option<Kubectl>,
 }
 
 /// What to do.
@@ -358,7 +330,7 @@ The package installs these scripts.")]
     PreviousNetwork {
         /// The step
         #[command(subcommand)]
-        step: crate::previous_network::Step,
+        step: crate::commands::previous_network::Step,
     },
     /// Pass a request from standard input to the agent
     #[command(hide = true)]
@@ -551,25 +523,20 @@ pub(crate) enum Check {
     },
 }
 
-impl Shared {
-    /// The cluster, if the agents of all its nodes are meant.
-    pub(crate) fn all_nodes(&self) -> Option<&Kubectl> {
-        self.cluster.as_ref().filter(|_| self.node.is_none())
-    }
-
+impl Verb {
     /// Refuses verbs that are about a machine, where kubectl has named a cluster and no node of it.
     ///
     /// # Errors
     /// With what to do instead.
-    pub(crate) fn check_for_cluster(&self, verb: &Verb) -> Result<(), Usage> {
-        let instead = match verb {
+    pub(crate) fn check_for_cluster(&self, shared: &Shared) -> Result<(), Usage> {
+        let instead = match self {
             Verb::Init(_) | Verb::Join(_) => {
                 "in Kubernetes, set up the nodes by applying the output of kubectl tartan manifest"
             }
             Verb::Check { what: Some(Check::Kernel { .. }) } => {
                 "this command tests the machine that it runs on: run `tartan check kernel` on a node, or in a privileged pod there"
             }
-            Verb::Migrate(_) if self.node.is_some() => {
+            Verb::Migrate(_) if shared.node.is_some() => {
                 "name the nodes without --node: kubectl tartan migrate NODE..."
             }
             Verb::Network { .. } => "write a ClusterNetwork, and apply it with kubectl",
@@ -579,7 +546,7 @@ impl Shared {
             Verb::Denied { follow: true, .. }
             | Verb::Bundle { .. }
             | Verb::Node { verb: NodeVerb::Leave { name: None, .. } }
-                if self.node.is_none() =>
+                if shared.node.is_none() =>
             {
                 "this command applies to one node: specify it with --node"
             }
@@ -588,70 +555,45 @@ impl Shared {
         Err(Usage(instead.into()))
     }
 
-    /// Whether the flags or the environment name an agent by its socket.
-    pub(crate) fn names_socket(&self) -> bool {
-        self.socket.is_some() || self.lab.is_some() || named_socket().is_some()
-    }
-
-    /// A file of the lab's node that is meant, if one is.
-    ///
-    /// # Errors
-    /// When the names are none.
-    pub(crate) fn lab_file(&self, name: &str) -> Result<Option<PathBuf>, Usage> {
-        let Some((lab, node)) = self.lab.as_ref().zip(self.node.as_ref()) else { return Ok(None) };
-        Ok(Some(socket_in_lab(lab, node)?.with_file_name(name)))
-    }
-
-    /// The socket of the agent that is meant.
-    ///
-    /// # Errors
-    /// When the flags do not say one agent.
-    pub(crate) fn socket(&self) -> Result<PathBuf, Usage> {
-        let usage = |text: &str| Err(Usage(text.into()));
-        match (&self.socket, &self.lab, &self.node) {
-            (Some(_), Some(_), _) => usage("--socket and --lab both select an agent: use only one of them"),
-            (Some(socket), None, None) => Ok(socket.clone()),
-            (None, Some(lab), Some(node)) => socket_in_lab(lab, node),
-            (None, Some(_), None) => usage("--lab requires a node: add --node NODE"),
-            (_, None, Some(_)) => usage("--node requires a lab: add --lab LAB"),
-            (None, None, None) => Ok(named_socket().unwrap_or_else(|| tartan_api::rpc::SOCKET.into())),
-        }
-    }
-}
-
-fn named_socket() -> Option<PathBuf> {
-    std::env::var_os(SOCKET_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from)
-}
-
-pub(crate) fn socket_in_lab(lab: &str, node: &str) -> Result<PathBuf, Usage> {
-    let part = |text: &str| text.parse::<NetworkName>().map_err(|error| Usage(error.to_string()));
-    let folder = Path::new(tartan_rpc::LABS).join(part(lab)?.as_str());
-    let of_node = folder.join(part(node)?.as_str());
-    // Without the right to look, the connection reports that.
-    if of_node.try_exists().is_ok_and(|exists| !exists) && folder.is_dir() {
-        let nodes = nodes_of_lab(lab).unwrap_or_default();
-        return Err(Usage(format!("lab {lab} has no node {node}{}", did_you_mean(node, nodes))));
-    }
-    Ok(of_node.join("tartand.sock"))
-}
-
-/// Returns the names of a lab's nodes.
-pub(crate) fn nodes_of_lab(lab: &str) -> Result<BTreeSet<String>, Usage> {
-    let name = lab.parse::<NetworkName>().map_err(|error| Usage(error.to_string()))?;
-    let entries =
-        fs::read_dir(Path::new(tartan_rpc::LABS).join(name.as_str())).map_err(|error| {
-            match error.kind() {
-                ErrorKind::NotFound => {
-                    Usage(format!("there is no lab {lab}; `tartan lab list` lists the labs"))
-                }
-                _ => Usage(format!("cannot read lab {lab}: {error}; run the command as root")),
+    /// Refuses commands that are not for a whole lab or for hosts that `ssh` reaches, instead of picking a node.
+    pub(crate) fn check_for_many(&self, shared: &Shared) -> Result<(), Usage> {
+        let error = match self {
+            Verb::Denied { follow: true, .. }
+            | Verb::Node { verb: NodeVerb::Leave { .. } }
+            | Verb::Mesh { verb: MeshVerb::Connect { .. } | MeshVerb::Forget { .. } | MeshVerb::Rotate }
+            | Verb::Encryption { verb: EncryptionVerb::Rotate } => match shared.ssh.len() {
+                0 => "--lab requires a node for this command: add --node NODE",
+                1 => return Ok(()),
+                _ => "this command applies to one node: name only one host after --ssh",
+            },
+            Verb::Init(_)
+            | Verb::Join(_)
+            | Verb::Network { .. }
+            | Verb::Uninstall(_)
+            | Verb::Bundle { .. }
+            | Verb::Check { what: Some(Check::Kernel { .. }) }
+            | Verb::Mesh { verb: MeshVerb::Password(_) }
+            | Verb::Encryption { verb: EncryptionVerb::Password(_) }
+            | Verb::Lab(_)
+            | Verb::Import { .. }
+            | Verb::Manifest(_)
+            | Verb::Completion { .. }
+            | Verb::ManPages { .. }
+            | Verb::Migrate(_)
+            | Verb::InstallCni(_)
+            | Verb::CreateNetwork(_)
+            | Verb::ServeMetrics(_)
+            | Verb::PreviousNetwork { .. }
+            | Verb::Relay
+            | Verb::Version
+                if !shared.ssh.is_empty() =>
+            {
+                "this command works only on this machine: omit --ssh, or log in to the host and run it there"
             }
-        })?;
-    // Without the right to look into a directory, the connection to its agent reports that.
-    let nodes = entries.flatten().filter(|entry| {
-        entry.path().is_dir() && entry.path().join("tartand.toml").try_exists().unwrap_or(true)
-    });
-    Ok(nodes.filter_map(|entry| entry.file_name().into_string().ok()).collect())
+            _ => return Ok(()),
+        };
+        Err(Usage(error.into()))
+    }
 }
 
 /// Reads an address as the prefix that holds nothing else.

@@ -5,8 +5,8 @@ use clap::{Command, CommandFactory};
 use tartan_docs::{blocks, calls, pages};
 
 use crate::args::Cli;
-use crate::kubectl::Kubectl;
-use crate::manifest::{self, Reading};
+use crate::client::kubectl::Kubectl;
+use crate::input::manifest::{self, Reading};
 
 /// Returns the calls of `tartan` and of `kubectl tartan` in lines of shell.
 fn our_calls(text: &str) -> Vec<Vec<String>> {

@@ -1,63 +1,26 @@
 //! The Tartan command line: asks the node's agent and shows its answer.
 
-mod apply;
 mod args;
-mod ask;
-mod bundle;
-mod check;
-mod cluster;
-mod delete;
+mod client;
+mod commands;
 #[cfg(test)]
 mod documentation;
-mod explain;
-mod files;
-mod fleet;
-mod flows;
-mod get;
 mod help;
-mod import;
-mod items;
-mod kinds;
-mod kubectl;
-mod kubernetes;
-mod lab;
-mod listed_node;
-mod managers;
-mod manifest;
-mod mesh;
-mod node;
-mod older_agent;
+mod input;
 mod output;
 mod pages;
-mod policy;
-mod previous_network;
-mod prompt;
-mod router;
-mod secrets;
-mod setup;
-mod ssh;
-mod subprocess;
-mod suggest;
-mod table;
-mod terminal;
-mod ui;
-mod uninstall;
-mod usage;
-mod verbs;
-mod waiting;
-mod workload;
 
 use std::process::ExitCode;
 
 use clap::FromArgMatches;
 
 use args::Cli;
-use files::BadInput;
-use kubectl::Kubectl;
+use client::kubectl::Kubectl;
+use input::files::BadInput;
+use input::usage::Usage;
 use output::say;
 use tartan_api::rpc::Failure;
 use tartan_rpc::RpcError;
-use usage::Usage;
 
 /// Follows errors of `kubectl tartan` where it has no cluster to ask.
 const NO_CLUSTER: &str =
@@ -66,8 +29,8 @@ const NO_CLUSTER: &str =
 /// Runs the program with the arguments and the environment of this process. `commit` is the one it was built from.
 pub fn main(commit: &str) -> ExitCode {
     let (cli, note) = read(tartan_api::version_with_commit(commit).leak());
-    terminal::Terminal::detect(cli.shared.output == output::Output::Wide);
-    verbs::run(cli, commit).unwrap_or_else(|error| {
+    output::terminal::Terminal::detect(cli.shared.output == output::Output::Wide);
+    commands::run(cli, commit).unwrap_or_else(|error| {
         say(format_args!("error: {error:#}"));
         if let Some(note) = note {
             say(format_args!("{note}"));

@@ -1,5 +1,9 @@
 //! Showing an answer.
 
+pub(crate) mod table;
+pub(crate) mod terminal;
+pub(crate) mod waiting;
+
 use std::fmt;
 use std::io::{self, Write};
 
@@ -7,7 +11,7 @@ use anyhow::{Context, Result};
 use clap::ValueEnum;
 use serde::Serialize;
 
-use crate::terminal::escape_sequence;
+use crate::output::terminal::escape_sequence;
 
 /// Forms of an answer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]

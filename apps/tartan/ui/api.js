@@ -1,4 +1,4 @@
-// The requests to `tartan ui`, and the types of its answers (apps/tartan/src/ui/data.rs).
+// The requests to `tartan ui`, and the types of its answers (apps/tartan/src/commands/ui/data.rs).
 
 /**
  * @typedef {"pod" | "unknown-pod" | "node" | "outside"} Kind

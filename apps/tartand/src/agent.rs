@@ -1,7 +1,7 @@
-//! The agent: components that own their state, and the one event loop that joins them.
+//! The agent: a set of components that own their state, and the event loop that drives them.
 //!
-//! Each tick takes in what has happened, and then decides, reconciles and moves pods on until nothing moves any more.
-//! Nothing else decides, and nothing else changes the node's kernel.
+//! Each iteration (a tick) reads the pending events. It then computes the desired state, reconciles the kernel and
+//! advances pod requests until no work remains. No other code makes these decisions or changes the node's kernel.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -40,53 +40,48 @@ use crate::state::{Journal, NodeState};
 use crate::tick_timer::TickTimer;
 use crate::tunnel::{Tunnel, TunnelBackend};
 
-/// The most rounds of one tick. An ADD needs five; what is unfinished then asks for the next tick at once.
+/// Maximum reconciliations per event loop iteration (a CNI ADD needs five). If work remains, another starts at once.
 const MAX_ROUNDS: usize = 16;
 
-/// What an agent is built from.
+/// The settings and dependencies from which an [`Agent`] is built.
 pub struct Parts<K> {
-    /// Who this node is.
     pub identity: Identity,
-    /// Which link leads to the other nodes.
+    /// The settings that select the uplink, the link to the other nodes.
     pub uplink: UplinkConfig,
-    /// The node's labels.
     pub labels: BTreeMap<String, String>,
-    /// Whether the paths to other nodes are probed.
+    /// True if the agent probes the paths to other nodes.
     pub probes: bool,
-    /// Whether questions for containers' names are answered.
+    /// True if the agent answers DNS queries for container names.
     pub serves_names: bool,
-    /// What the agent checks of its installation.
+    /// The installed files and settings that the agent checks.
     pub installation: Installation,
-    /// What must outlive the agent.
+    /// The database for state that must survive a restart of the agent.
     pub journal: Journal,
-    /// The file that records how far conntrack has been swept. It must not survive a reboot.
+    /// The file that records the progress of deleting stale conntrack entries. It must not survive a reboot.
     pub swept_file: Option<PathBuf>,
-    /// The node's kernel.
     pub kernel: K,
-    /// The cluster's shared state.
+    /// The backend that holds the cluster's shared state.
     pub cluster: Arc<dyn ClusterBackend>,
-    /// What other threads have for the agent.
+    /// The events that other threads send to the event loop.
     pub events: Events,
-    /// Where routing protocols report.
+    /// The callback through which routing protocols report learned routes.
     pub routes: RouteSink,
-    /// What carries packets to other nodes where the kernel cannot, and agrees on keys with them.
+    /// The userspace tunnel, which carries packets where the kernel cannot, and exchanges keys with other nodes.
     pub tunnel: Arc<dyn TunnelBackend>,
-    /// What answers pods' proxies.
+    /// The server that answers authorization requests from pods' proxies.
     pub authorizer: Arc<dyn Authorizer>,
-    /// What is counted.
     pub metrics: Arc<Metrics>,
 }
 
-/// How the event loop ended.
+/// The reason why the event loop ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
-    /// The process ends.
+    /// The process must exit.
     Stop,
-    /// The agent starts again, with the configuration as it is then.
+    /// The agent must restart, and read its configuration again.
     Restart,
 }
 
-/// The agent of a node.
 pub struct Agent<K> {
     state: NodeState,
     kernel: KernelSync<K>,
@@ -104,15 +99,12 @@ pub struct Agent<K> {
     installation: Installation,
     events: Events,
     metrics: Arc<Metrics>,
-    /// The last tick ended with work left.
+    /// True if the last event loop iteration reached [`MAX_ROUNDS`] before its work was done.
     is_unfinished: bool,
 }
 
 impl<K: NodeKernel> Agent<K> {
-    /// Builds the agent with what its journal remembers. The kernel is not changed yet.
-    ///
-    /// # Errors
-    /// When the journal or the node's own namespace cannot be read.
+    /// Builds the agent, and restores its state from the journal. Does not change the kernel.
     pub fn build(parts: Parts<K>, now: Instant) -> anyhow::Result<Agent<K>> {
         let mut state = NodeState::restore(&parts.identity, parts.journal)?;
         state.apply(Update::OwnLabels(parts.labels));
@@ -167,10 +159,11 @@ impl<K: NodeKernel> Agent<K> {
         self.names.clients()
     }
 
-    /// Runs until a signal ends the agent, or it has to end by itself. SIGHUP restarts it if `may_restart` agrees.
+    /// Runs the event loop until a signal arrives or the node leaves its cluster. SIGHUP requests a restart if
+    /// `may_restart` returns true, and is ignored otherwise.
     ///
     /// # Errors
-    /// When the node lost its name, or descriptors cannot be polled.
+    /// Fails if another node has taken this node's name, or if polling fails.
     pub fn run(&mut self, signals: &SignalFd, may_restart: impl Fn() -> bool) -> anyhow::Result<End> {
         let mut watchdog = Watchdog::find(Instant::now());
         loop {
@@ -204,7 +197,7 @@ impl<K: NodeKernel> Agent<K> {
                     info!("this node has left the cluster; it rejoins if the agent is started again");
                     return Ok(End::Stop);
                 }
-                ControlFlow::Break(Exit::Moved) => {
+                ControlFlow::Break(Exit::MeshChanged) => {
                     info!("restarting to join another mesh; the kernel's network state is kept");
                     return Ok(End::Restart);
                 }
@@ -212,14 +205,14 @@ impl<K: NodeKernel> Agent<K> {
                     anyhow::bail!("this node's name was taken: {reason}; the kernel's network state is kept");
                 }
             }
-            // The same proof of life as for /healthz, which is answered within a tick.
+            // A completed iteration of the loop shows that the agent is alive. `/healthz` uses the same criterion.
             if let Some(watchdog) = &mut watchdog {
                 watchdog.report(now);
             }
         }
     }
 
-    /// Sleeps until something comes in or is due; returns whether that calls for a tick.
+    /// Sleeps until a descriptor is readable or a deadline passes. Returns true if [`Agent::tick`] must run.
     fn sleep(&self, signals: &SignalFd, watchdog: Option<&Watchdog>) -> anyhow::Result<bool> {
         let mut polls = PollSet::default();
         polls.tick_on(signals.as_fd());
@@ -234,7 +227,7 @@ impl<K: NodeKernel> Agent<K> {
         polls.wait()
     }
 
-    /// When the agent has to tick although nothing comes in.
+    /// Returns the time at which [`Agent::tick`] must next run, even if no event arrives.
     pub fn deadline(&self, now: Instant) -> Option<Instant> {
         let at_once = self.is_unfinished.then_some(now);
         let components = [
@@ -250,7 +243,8 @@ impl<K: NodeKernel> Agent<K> {
         components.into_iter().flatten().chain(at_once).min()
     }
 
-    /// Returns when this node's health is to be assessed. Before the initial sync there is no cluster to report it to.
+    /// Returns the time of this node's next health assessment. Returns `None` before the initial sync, because there is
+    /// no cluster to report to yet.
     fn health_deadline(&self) -> Option<Instant> {
         self.state.world().local.in_sync().then(|| self.health.deadline())
     }
@@ -259,10 +253,10 @@ impl<K: NodeKernel> Agent<K> {
         self.health_deadline().is_some_and(|at| at <= now)
     }
 
-    /// Takes in everything that has happened, and does what follows from it.
+    /// Handles pending events, reconciles the kernel and answers queries. Returns `Break` if the loop must end.
     pub fn tick(&mut self, now: Instant) -> ControlFlow<Exit> {
         let mut timer = TickTimer::start();
-        self.state.end_rests(now);
+        self.state.end_cooldowns(now);
         let queries = self.take_events(now);
         self.cluster.review_held(&mut self.state, now);
         timer.lap("events");
@@ -312,7 +306,7 @@ impl<K: NodeKernel> Agent<K> {
         self.cluster.exit_reason().map_or(ControlFlow::Continue(()), ControlFlow::Break)
     }
 
-    /// Hands each event to its component; returns the queries, which are answered at the end.
+    /// Passes each event to its component. Returns the queries, which are answered at the end of the loop's iteration.
     fn take_events(&mut self, now: Instant) -> Vec<Query> {
         let mut queries = Vec::new();
         for event in self.events.drain() {
@@ -336,13 +330,13 @@ impl<K: NodeKernel> Agent<K> {
         queries
     }
 
-    /// Reads again what nothing reports and somebody wants to know.
+    /// Rereads the state for which there are no change notifications, if a query or the health assessment needs it.
     fn refresh(&mut self, queries: &[Query], now: Instant) {
         let own = if self.is_health_due(now) { Needs::HEALTH } else { Needs::NOTHING };
         let mut needs = queries.iter().fold(own, |needs, query| needs.and(query.needs));
-        // Only a person who looks at the node wants to know whom a silent proxy lets in.
-        let is_person = needs.foreign_rules == Freshness::Now;
-        needs.connections |= is_person && self.proxies.has_silent(&self.state, now);
+        // Only interactive commands need the connections to pods whose proxies have sent no authorization request.
+        let is_interactive = needs.foreign_rules == Freshness::Now;
+        needs.connections |= is_interactive && self.proxies.has_silent(&self.state, now);
         self.kernel.refresh(needs, &self.state, now);
         self.conntrack.refresh(needs, self.kernel.kernel_ref());
         if needs.probes {
@@ -360,7 +354,7 @@ impl<K: NodeKernel> Agent<K> {
         }
     }
 
-    /// Decides what has to be decided anew, and hands it to the components: the only place where that happens.
+    /// Recomputes the outdated parts of the desired state, and passes them to the components. No other code does this.
     fn decide(&mut self, now: Instant) {
         for scope in self.state.take_dirty() {
             let mut decision = self.state.decide(&scope);
@@ -380,9 +374,9 @@ impl<K: NodeKernel> Agent<K> {
         self.routing.set_desired(self.state.world(), is_leaving, &mut self.kernel, now);
         self.tunnel.set_desired(self.state.world(), &mut self.kernel, now);
         self.prober.update_sizes(self.state.world(), now);
-        // Before the kernel changes, and before anybody is told that policies are in force.
-        let touched = self.state.take_touched();
-        self.proxies.forget_answers(&touched);
+        // Invalidate cached authorizations before the kernel changes and new policies are reported as enforced.
+        let touched = self.state.take_invalidation();
+        self.proxies.invalidate_answers(&touched);
     }
 
     fn answer(&mut self, queries: Vec<Query>, now: Instant) {
@@ -415,7 +409,7 @@ impl<K: NodeKernel> Agent<K> {
         }
     }
 
-    /// Schedules what is left, and gives memory back that only this tick needed.
+    /// Schedules the remaining work, and returns memory that only this event loop iteration needed to the system.
     fn end_tick(&mut self, now: Instant) {
         self.state.end_tick(now);
         self.kernel.end_tick(now);

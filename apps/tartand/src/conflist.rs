@@ -1,7 +1,7 @@
-//! The container runtime's network configuration on a node of Kubernetes.
+//! Writes the CNI configuration file for the container runtime of a Kubernetes node.
 //!
-//! With this file the node becomes ready for pods, so the agent writes it when it can serve them. It stays when the agent ends,
-//! because runtimes delete no pod without it.
+//! The file marks the node as ready for pods, so the agent writes it only once it can add pods. The file remains when
+//! the agent exits, because runtimes cannot delete pods without it.
 
 use std::convert::Infallible;
 use std::fs;
@@ -19,20 +19,17 @@ use tracing::{info, warn};
 
 use crate::installation::Installation;
 
-/// The ClusterNetwork of pods that name none.
+/// The ClusterNetwork for pods that do not specify one.
 const NETWORK: &str = "default";
-/// How often the agent is asked whether it is ready.
-const LOOK: Duration = Duration::from_millis(200);
-/// How long it may take to answer.
+/// Interval between two checks of whether the agent is ready.
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Maximum time to wait for the agent's answer to a readiness check.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// How often the file is checked once it was written.
+/// Interval at which the written file is checked for damage.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Writes the file as soon as the agent at this socket could serve an ADD, and restores it when it is deleted or damaged. The
-/// thread ends when the result is dropped.
-///
-/// # Errors
-/// When there is no thread for it.
+/// Starts a thread that writes the file as soon as the agent at `socket` can serve a CNI ADD, and restores the file if
+/// it is deleted or damaged. The thread ends when the returned sender is dropped.
 pub fn keep_written(
     folder: PathBuf,
     socket: PathBuf,
@@ -43,15 +40,15 @@ pub fn keep_written(
     let run = move || {
         let (path, wait) =
             (folder.join(FILE), |time| stopped.recv_timeout(time) == Err(RecvTimeoutError::Timeout));
-        // A file of an earlier release is upgraded at once: the node is ready already, and must stay so.
+        // An existing file is upgraded without waiting, because the node is already ready and must stay ready.
         while !path.exists() && !is_ready(&socket, &network) {
-            if !wait(LOOK) {
+            if !wait(READY_POLL_INTERVAL) {
                 return;
             }
         }
         let mut entry = conflist::entry(NETWORK, &socket);
         entry.insert("alwaysReady".into(), true.into());
-        // The last intact file has the plugins that others have chained to Tartan's.
+        // Remember the last intact file, because it lists the plugins that other programs have chained to Tartan's.
         let (mut intact, mut is_first) = (Value::Null, true);
         loop {
             let found: Value =
@@ -62,7 +59,8 @@ pub fn keep_written(
                 false if intact.is_null() => conflist::list(entry.clone()),
                 false => intact,
             };
-            // containerd could read half of a file that is written in place, and overlooks one that is moved in from elsewhere.
+            // Replace the file atomically from within its directory. containerd could read a partial file if it were
+            // written in place, and does not notice a file that is moved in from another directory.
             let written = (intact != found)
                 .then(|| tartan_files::replace(&path, format!("{intact:#}\n").as_bytes(), 0o644));
             let failure =
@@ -99,7 +97,7 @@ fn has_own_entry(list: &Value) -> bool {
     list.get("plugins").and_then(Value::as_array).is_some_and(|plugins| plugins.iter().any(is_own))
 }
 
-/// Returns a list with Tartan's current entry. Plugins that others have chained to it, such as Istio's, stay.
+/// Returns `list` with Tartan's entry replaced by `entry`. Chained plugins, such as Istio's, are kept.
 fn with_entry(list: &Value, entry: Map<String, Value>) -> Value {
     let mut new = list.clone();
     let plugins = new.get_mut("plugins").and_then(Value::as_array_mut).filter(|plugins| plugins.len() > 1);
@@ -121,16 +119,18 @@ mod tests {
     use tartan_api::rpc::{Failure, FailureCode};
     use tartan_rpc::{Client, Handler, Server};
 
+    use tartan_testkit::wait_until;
+
     use super::*;
 
-    /// An agent that becomes ready with its third answer, and notes whether the file was there before.
-    struct Late {
+    /// A fake agent that is ready at the third request. It counts the requests at which the file already existed.
+    struct SlowAgent {
         file: PathBuf,
         asked: AtomicUsize,
         too_early: AtomicUsize,
     }
 
-    impl Handler for Late {
+    impl Handler for SlowAgent {
         fn handle(&self, _: Request, _: Option<OwnedFd>, _: Client) -> Answer {
             self.too_early.fetch_add(self.file.exists().into(), Ordering::SeqCst);
             if self.asked.fetch_add(1, Ordering::SeqCst) < 2 {
@@ -142,11 +142,12 @@ mod tests {
     }
 
     #[test]
-    fn the_file_comes_when_the_agent_is_ready() {
+    fn the_file_is_written_once_the_agent_is_ready() {
         let folder = tempfile::tempdir().unwrap();
         let (socket, net) = (folder.path().join("tartand.sock"), folder.path().join("net.d"));
         let file = net.join(FILE);
-        let late = Late { file: file.clone(), asked: AtomicUsize::new(0), too_early: AtomicUsize::new(0) };
+        let late =
+            SlowAgent { file: file.clone(), asked: AtomicUsize::new(0), too_early: AtomicUsize::new(0) };
         let late = Arc::new(late);
         let _serving = Server::bind(&socket).unwrap().serve(late.clone()).unwrap();
         let _running = keep_written(net.clone(), socket, Installation::default()).unwrap();
@@ -159,15 +160,6 @@ mod tests {
         let list: Value = serde_json::from_str(&fs::read_to_string(&file).unwrap()).unwrap();
         assert_eq!(list["plugins"][0]["type"], "tartan-cni");
         assert_eq!(fs::read_dir(net).unwrap().count(), 1);
-    }
-
-    #[track_caller]
-    fn wait_until(is_done: impl Fn() -> bool) {
-        let until = Instant::now() + Duration::from_secs(30);
-        while !is_done() {
-            assert!(Instant::now() < until);
-            sleep(Duration::from_millis(10));
-        }
     }
 
     #[test]
@@ -184,9 +176,9 @@ mod tests {
         entry.insert("alwaysReady".into(), true.into());
         let expected = format!("{:#}\n", list(entry.into()));
         let is_written = || fs::read_to_string(&path).is_ok_and(|text| text == expected);
-        wait_until(is_written);
+        wait_until("the file is as expected", Duration::from_secs(30), is_written);
         fs::remove_file(&path).unwrap();
-        wait_until(is_written);
+        wait_until("the file is as expected", Duration::from_secs(30), is_written);
     }
 
     #[test]
@@ -195,9 +187,13 @@ mod tests {
         fs::create_dir(folder.path().join(FILE)).unwrap();
         let installation = Installation::with_configs(folder.path());
         let _running = keep_written(folder.path().into(), "/s".into(), installation.clone()).unwrap();
-        wait_until(|| installation.unwritten_config().is_some());
+        wait_until("the file is as expected", Duration::from_secs(30), || {
+            installation.unwritten_config().is_some()
+        });
         fs::remove_dir(folder.path().join(FILE)).unwrap();
-        wait_until(|| installation.unwritten_config().is_none());
+        wait_until("the file is as expected", Duration::from_secs(30), || {
+            installation.unwritten_config().is_none()
+        });
         assert!(folder.path().join(FILE).is_file());
     }
 }

@@ -1,4 +1,4 @@
-//! The packet log of policies: which connections they refused, and which their rules tell of.
+//! Reads the kernel's log of policy packets: the denied packets, and those that match a `Log` rule.
 
 use std::os::fd::AsFd;
 use std::time::Instant;
@@ -13,34 +13,34 @@ use crate::monitor::{Conditions, Context, Monitored, Samples};
 use crate::poll::PollSet;
 use crate::reply::error_chain;
 
-/// The most lines in a second that rules may write: the log is for people.
-const MOST_LINES: usize = 10;
+/// Maximum number of lines per second that `Log` rules may write, so that the agent's log stays readable.
+const MAX_LINES_PER_SECOND: usize = 10;
 
-/// The kernel's packet log, and what it told.
+/// The reader of the kernel's packet log, and the denials that it has received.
 pub(crate) struct DenialLog {
-    /// None where it cannot be had, with the reason.
+    /// The open packet log, or the reason why it could not be opened.
     log: Result<tartan_kernel::DenialLog, String>,
-    /// By how long after the start.
-    heard: Denials,
+    /// The recorded denials. Their times are relative to `start`.
+    denials: Denials,
     start: Instant,
-    /// The second after the start that lines were last written in, and how many.
+    /// Rate limit state: the second (since `start`) in which lines were last written, and the number of those lines.
     lines: (u64, usize),
 }
 
 impl DenialLog {
-    /// Listens to the node's kernel.
+    /// Opens the kernel's packet log. If that fails, the reason is kept for [`DenialLog::failure`].
     pub(crate) fn open(kernel: &impl NodeKernel, now: Instant) -> DenialLog {
-        DenialLog { log: open(kernel), heard: Denials::default(), start: now, lines: (0, 0) }
+        DenialLog { log: open(kernel), denials: Denials::default(), start: now, lines: (0, 0) }
     }
 
-    /// Registers its descriptor, which needs no tick.
+    /// Registers the log's descriptor. Reading it does not require a full iteration of the event loop.
     pub(crate) fn register<'a>(&'a self, polls: &mut PollSet<'a>) {
         if let Ok(log) = &self.log {
             polls.wake_on(log.as_fd());
         }
     }
 
-    /// Takes in what was refused since the last time, and writes down what rules tell of. Never waits. Returns the denied packets.
+    /// Reads the pending packets without blocking, and logs those that match a `Log` rule. Returns the denied packets.
     pub(crate) fn poll(&mut self, world: &World, now: Instant) -> Vec<Denial> {
         let mut denied = Vec::new();
         let Ok(log) = &mut self.log else { return denied };
@@ -50,15 +50,15 @@ impl DenialLog {
         let (mut logged, mut for_peers): (Vec<Denial>, Vec<String>) = Default::default();
         log.drain(|packet| {
             if !packet.is_logged {
-                self.heard.record(world, &packet, moment);
+                self.denials.record(world, &packet, moment);
                 denied.push(packet);
-                if written < MOST_LINES
+                if written < MAX_LINES_PER_SECOND
                     && let Some(line) = query::report_logged_for_peer(world, &packet)
                 {
                     written += 1;
                     for_peers.push(line);
                 }
-            } else if written < MOST_LINES {
+            } else if written < MAX_LINES_PER_SECOND {
                 written += 1;
                 logged.push(packet);
             }
@@ -71,7 +71,7 @@ impl DenialLog {
         denied
     }
 
-    /// Takes in all there is, and tries again to listen where another program did before.
+    /// Reads the pending packets. If the log is not open, first retries, as another program may have released it.
     pub(crate) fn refresh(&mut self, kernel: &impl NodeKernel, world: &World, now: Instant) -> Vec<Denial> {
         if self.log.is_err() {
             self.log = open(kernel);
@@ -79,9 +79,9 @@ impl DenialLog {
         self.poll(world, now)
     }
 
-    /// What was refused, by how long after [`DenialLog::start`].
-    pub(crate) fn heard(&self) -> &Denials {
-        &self.heard
+    /// Returns the recorded denials. Their times are relative to [`DenialLog::start`].
+    pub(crate) fn denials(&self) -> &Denials {
+        &self.denials
     }
 
     /// Returns why the log cannot be read.

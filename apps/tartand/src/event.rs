@@ -1,4 +1,4 @@
-//! Events that other threads have for the event loop, and the descriptor that wakes it.
+//! The events that other threads send to the event loop, and the eventfd that wakes the loop.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use nix::sys::eventfd::{EfdFlags, EventFd};
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_decide::{ProxyQuestion, query};
 
-use crate::authorizer::{Answered, QuestionSink};
+use crate::authorizer::{AnswerCallback, QuestionSink};
 use crate::cluster::{ClusterEvent, EventSink, LeaveRequest};
 use crate::kernel::Needs;
 use crate::name_status::NameReport;
@@ -20,42 +20,39 @@ use crate::reply::{Reply, failure};
 use crate::routing::{RouteEvent, RouteSink};
 use crate::tunnel::{TunnelEvent, TunnelSink};
 
-/// Something for the event loop to do.
+/// A message for the event loop.
 pub enum Event {
-    /// The cluster reports a change, or the outcome of a command.
+    /// A change in the cluster, or the result of a command to the cluster backend.
     Cluster(ClusterEvent),
-    /// A container runtime asks for something.
+    /// A request from a container runtime.
     Pod(PodRequest),
-    /// This node is to leave the cluster.
+    /// A request to remove this node from the cluster.
     Leave(LeaveRequest),
-    /// Routing protocols report.
+    /// A report from a routing protocol.
     Routes(RouteEvent),
-    /// The sleeve reports.
+    /// A report from the userspace tunnel.
     Tunnel(TunnelEvent),
-    /// The DNS server for containers reports its state.
+    /// The current state of the DNS server for containers.
     Names(NameReport),
-    /// Somebody wants to know something.
+    /// A read-only query of the agent's state.
     Query(Query),
 }
 
-/// Where other threads put events.
+/// The handle through which other threads send events to the event loop.
 #[derive(Clone)]
 pub struct Inbox {
     sender: Sender<Event>,
     wakeup: Arc<EventFd>,
 }
 
-/// The event loop's end of an [`Inbox`].
+/// The receiving end of an [`Inbox`], which the event loop reads.
 pub struct Events {
     receiver: Receiver<Event>,
     wakeup: Arc<EventFd>,
 }
 
 impl Inbox {
-    /// Makes an inbox and the end that the event loop reads.
-    ///
-    /// # Errors
-    /// When no event descriptor can be made.
+    /// Creates an inbox and its receiving end.
     pub fn new() -> anyhow::Result<(Inbox, Events)> {
         let wakeup = EventFd::from_value_and_flags(0, EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)
             .context("cannot create an eventfd")?;
@@ -63,67 +60,60 @@ impl Inbox {
         Ok((Inbox { sender, wakeup: wakeup.clone() }, Events { receiver, wakeup }))
     }
 
-    /// Hands an event to the loop; returns false if that has ended.
+    /// Sends an event to the event loop. Returns false if the loop has ended.
     pub fn put(&self, event: Event) -> bool {
-        // The write fails only after 2^64 events that nobody has read.
+        // The write fails only if the eventfd's counter overflows, after 2^64 unread events.
         self.sender.send(event).is_ok() && self.wakeup.write(1).is_ok()
     }
 
-    /// Where a cluster backend reports.
     pub fn cluster_events(&self) -> EventSink {
         let inbox = self.clone();
         EventSink::new(move |event| inbox.put(Event::Cluster(event)))
     }
 
-    /// Where routing protocols report.
     pub fn route_events(&self) -> RouteSink {
         let inbox = self.clone();
         Arc::new(move |event| inbox.put(Event::Routes(event)))
     }
 
-    /// Where the sleeve reports.
     pub fn tunnel_events(&self) -> TunnelSink {
         let inbox = self.clone();
         Arc::new(move |event| inbox.put(Event::Tunnel(event)))
     }
 
-    /// Where questions of pods' proxies go.
+    /// Returns a callback that passes the authorization queries of pods' proxies to the event loop.
     pub fn proxy_questions(&self) -> QuestionSink {
         let inbox = self.clone();
-        Arc::new(move |question: ProxyQuestion, answered: Answered| {
+        Arc::new(move |question: ProxyQuestion, answered: AnswerCallback| {
             let answer = move |view: &View<'_>| answered(query::answer_proxy(view.state.world(), &question));
             inbox.put(Event::Query(Query::new(Needs::NOTHING, answer)))
         })
     }
 
-    /// Has the loop answer a question about what it knows.
-    ///
-    /// # Errors
-    /// When the agent is stopping, or has not answered in time.
+    /// Runs `answer` on the event loop with a read-only view of the agent, and waits for the result. Fails if the agent
+    /// is stopping, or does not answer within `timeout`.
     pub fn ask<T: Send + 'static>(
         &self,
         needs: Needs,
-        patience: Duration,
+        timeout: Duration,
         answer: impl FnOnce(&View<'_>) -> T + Send + 'static,
     ) -> Result<T, Failure> {
         let make = |reply: Reply<T>| Event::Query(Query::new(needs, |view| reply.send(Ok(answer(view)))));
-        self.request(patience, make)
+        self.request(timeout, make)
     }
 
-    /// Puts the event that `make` builds around a reply, and waits for the answer.
-    ///
-    /// # Errors
-    /// What the loop answers; when the agent is stopping, or has not answered in time.
-    pub fn request<T>(&self, patience: Duration, make: impl FnOnce(Reply<T>) -> Event) -> Result<T, Failure> {
+    /// Sends the event that `make` builds from a reply handle, and waits for the answer. Fails if the event loop
+    /// answers with an error, is stopping, or does not answer within `timeout`.
+    pub fn request<T>(&self, timeout: Duration, make: impl FnOnce(Reply<T>) -> Event) -> Result<T, Failure> {
         let (reply, answer) = Reply::channel();
         let stopping =
             || Err(failure(FailureCode::Stopping, "the agent is stopping; try again when it is back"));
         if !self.put(make(reply)) {
             return stopping();
         }
-        match answer.recv_timeout(patience) {
+        match answer.recv_timeout(timeout) {
             Ok(answer) => answer,
-            // The loop ends between two ticks: a request that it took is answered or was not begun.
+            // The loop ends only between two iterations, so a request without an answer was never started.
             Err(RecvTimeoutError::Disconnected) => stopping(),
             Err(RecvTimeoutError::Timeout) => {
                 Err(failure(FailureCode::TryAgain, "the agent is busy; try again, and check its log"))
@@ -133,9 +123,9 @@ impl Inbox {
 }
 
 impl Events {
-    /// Everything that has come in, and quiets the descriptor.
+    /// Resets the eventfd, and returns all pending events.
     pub(crate) fn drain(&self) -> TryIter<'_, Event> {
-        // Nothing to read means that nobody has written, which is as good.
+        // The read fails if the counter is already zero, which is harmless.
         let _ = self.wakeup.read();
         self.receiver.try_iter()
     }

@@ -18,7 +18,7 @@ use crate::monitor::{Context, Monitored, Samples};
 use crate::poll::PollSet;
 use crate::reply::{error_chain, failure};
 
-/// The time until a failed start is repeated.
+/// Delay before a failed start of the recorder is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 enum State {
@@ -50,7 +50,8 @@ impl FlowLog {
         }
     }
 
-    /// Reads waiting events. Call this before the World changes, so that connections are described as they began.
+    /// Reads the pending conntrack events. Call this before applying cluster updates, so that connections are described
+    /// with the pods and policies that existed when they began.
     pub(crate) fn poll(&mut self, world: &World, now: Instant) {
         if let State::Active(recorder) = &mut self.state {
             recorder.poll(world, now);
@@ -63,7 +64,7 @@ impl FlowLog {
         }
     }
 
-    /// Follows the networks' settings. Call this after each change of the World.
+    /// Starts, updates or stops the recorder to match the networks' settings. Call this after every cluster update.
     pub(crate) fn settle(&mut self, kernel: &mut impl NodeKernel, world: &World, now: Instant) {
         if !world.local.in_sync() {
             return;
@@ -91,7 +92,7 @@ impl FlowLog {
         }
     }
 
-    /// Returns the recorder, or why there is none.
+    /// Returns the recorder, or an error that explains why the flow log is inactive.
     pub(crate) fn recorder(&self) -> Result<&Recorder, Failure> {
         let (code, reason) = match &self.state {
             State::Active(recorder) => return Ok(recorder),

@@ -1,4 +1,4 @@
-//! What an installation has put on a node of Kubernetes besides the agent: the CNI directories and the manifest's network.
+//! Checks a Kubernetes installation: the node's CNI directories, and the network that the manifest defines.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,23 +14,23 @@ use tracing::warn;
 use crate::config::{Config, Guards};
 use crate::monitor::{Conditions, Context, Monitored, Report};
 
-/// Where the manifest mounts the node's directory of CNI plugins.
+/// The path at which the manifest mounts the node's directory of CNI plugins.
 const PLUGINS: &str = "/opt/cni/bin";
 
 /// The parts of an installation that the agent checks.
 #[derive(Debug, Clone, Default)]
 pub struct Installation {
-    /// The directory of network configurations, if the agent writes one.
+    /// The directory of CNI configuration files, if the agent writes such a file.
     configs: Option<Directory>,
-    /// The directory of plugins, if the agent can see it.
+    /// The directory of CNI plugins, if it is mounted in the agent's container.
     plugins: Option<Directory>,
-    /// The keys that the manifest names for the network `default`.
+    /// The settings that the manifest specifies for the network `default`.
     settings: Settings,
     password_file: PathBuf,
     sleeve_port: Option<Port>,
-    /// True if the kernel's lockdown forbids the BPF guards that the configuration asks for.
+    /// True if the kernel's lockdown forbids the BPF anti-spoofing programs that the configuration asks for.
     is_locked_down: bool,
-    /// Why Tartan's configuration cannot be written. Clones share it.
+    /// The error from the last attempt to write Tartan's CNI configuration. Clones share it.
     write_failure: Arc<Mutex<Option<String>>>,
 }
 
@@ -43,7 +43,6 @@ struct Directory {
 }
 
 impl Installation {
-    /// Returns the installation that the configuration describes.
     pub fn of(config: &Config) -> Installation {
         let manifest = &config.manifest;
         let configs = config.cni_config_dir.clone().map(|mounted| Directory {
@@ -88,7 +87,7 @@ impl Installation {
         &self.settings
     }
 
-    /// Returns the node's directories of configurations and plugins, as far as they are known.
+    /// Returns the paths on the node of the CNI configuration and plugin directories, if they are known.
     pub(crate) fn directories(&self) -> impl Iterator<Item = &Path> {
         [&self.configs, &self.plugins].into_iter().flatten().map(|directory| directory.on_node.as_path())
     }
@@ -100,7 +99,7 @@ impl Installation {
         Some(file.modified().ok()?.elapsed().unwrap_or(Duration::MAX))
     }
 
-    /// Records why Tartan's configuration cannot be written, or that it can. Returns true if that is news.
+    /// Records the error from writing Tartan's CNI configuration, or `None` on success. Returns true on a change.
     pub(crate) fn set_write_failure(&self, failure: Option<String>) -> bool {
         let mut known = self.write_failure.lock().unwrap_or_else(PoisonError::into_inner);
         std::mem::replace(&mut *known, failure) != *known
@@ -112,14 +111,15 @@ impl Installation {
         Some((self.configs.as_ref()?.on_node.join(FILE), failure))
     }
 
-    /// Returns the configuration that runtimes use, the first by name, if it does not lead to Tartan.
+    /// Returns the path of a CNI configuration that sorts before Tartan's and does not call Tartan. Runtimes use the
+    /// first file by name.
     pub(crate) fn foreign_config(&self) -> Option<PathBuf> {
         let directory = self.configs.as_ref()?;
         let entries = fs::read_dir(&directory.mounted).ok()?.flatten().filter(|entry| !entry.path().is_dir());
         let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
         let first = names.filter(|name| is_config(name)).min().filter(|first| first.as_str() < FILE)?;
         let text = fs::read_to_string(directory.mounted.join(&first)).unwrap_or_default();
-        // Multus delegates to the configuration that its file names, and otherwise to the next one.
+        // Multus delegates to the configuration that its file names, or by default to the next file in the directory.
         let is_multus = plugins_in(&text).iter().any(|name| name.starts_with("multus"));
         let names_delegate = ["\"delegates\"", "\"clusterNetwork\""].iter().any(|key| text.contains(key));
         let leads_here = text.contains(PLUGIN) || (is_multus && (!names_delegate || text.contains("tartan")));
@@ -131,7 +131,8 @@ impl Installation {
         self.missing([PLUGIN, LOOPBACK].map(String::from))
     }
 
-    /// Returns the missing plugins that others have added to Tartan's configuration. The runtime may find them elsewhere.
+    /// Returns the missing plugins that other programs have added to Tartan's configuration. The runtime may still find
+    /// them in another directory.
     pub(crate) fn missing_chained_plugins(&self) -> Vec<PathBuf> {
         let text =
             self.configs.as_ref().and_then(|directory| fs::read_to_string(directory.mounted.join(FILE)).ok());
@@ -140,7 +141,7 @@ impl Installation {
 
     fn missing(&self, names: impl IntoIterator<Item = String>) -> Vec<PathBuf> {
         let Some(Directory { mounted, on_node }) = &self.plugins else { return Vec::new() };
-        // A link may lead to a directory that this container does not see.
+        // Do not follow symbolic links: their target may be in a directory that is not mounted in this container.
         let missing = names.into_iter().filter(|name| mounted.join(name).symlink_metadata().is_err());
         missing.map(|name| on_node.join(name)).collect()
     }

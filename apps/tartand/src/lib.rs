@@ -1,4 +1,4 @@
-//! The Tartan node agent as a library, so that tests can run it on a kernel and a cluster made of data.
+//! The Tartan node agent. It is a library so that tests can run it on a simulated kernel and cluster.
 
 pub mod agent;
 pub mod api;

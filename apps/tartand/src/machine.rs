@@ -1,4 +1,4 @@
-//! Which machine this is, and which boot of it: tells a node from one that was made from its disk.
+//! Identifies the machine and its current boot, to distinguish a node from a clone of its disk.
 
 use std::fs;
 
@@ -7,35 +7,33 @@ use serde::{Deserialize, Serialize};
 /// The kernel's id of the current boot (random(4)).
 const BOOT: &str = "/proc/sys/kernel/random/boot_id";
 
-/// A machine in one of its boots.
+/// The identity of a machine and of its current boot.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Machine {
-    /// Distinguishes it from others.
     pub fingerprint: Fingerprint,
-    /// The boot, if it is known.
     pub boot: Option<String>,
 }
 
 /// Identifies a machine by hashes of its ids. Unknown parts are not compared.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fingerprint {
-    /// From its system (machine-id(5)).
+    /// Hash of the operating system's machine ID (machine-id(5)).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     system: Option<String>,
-    /// From its maker or hypervisor.
+    /// Hash of the DMI product UUID, which the manufacturer or the hypervisor sets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     product: Option<String>,
 }
 
 /// The result of comparing two fingerprints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Likeness {
+pub enum FingerprintMatch {
     /// No known part differs.
     Same,
-    /// One part differs. That is a copy, or a machine with a new board or a new system.
-    Partly,
+    /// One part differs. The machine is a clone, or its mainboard or operating system was replaced.
+    Partial,
     /// Both parts differ.
-    Other,
+    Different,
 }
 
 /// Replaces the machine's ids in a lab, whose nodes share one machine.
@@ -53,7 +51,7 @@ pub struct MachineFlags {
 }
 
 impl Machine {
-    /// Looks which machine this is, unless that is said.
+    /// Reads the IDs of this machine. Values in `flags` take precedence.
     pub fn find(flags: MachineFlags) -> Machine {
         let read = |path: &str| fs::read_to_string(path).ok().map(|text| text.trim().to_owned());
         let word = |given: Option<String>, path: &str| {
@@ -70,25 +68,25 @@ impl Machine {
 }
 
 impl Fingerprint {
-    /// Whether anything is known of the machine.
+    /// Returns true if at least one of the machine's IDs is known.
     pub fn is_known(&self) -> bool {
         self.system.is_some() || self.product.is_some()
     }
 
-    /// A number that tells this machine from others.
+    /// Returns a 64-bit hash of the fingerprint.
     pub fn number(&self) -> u64 {
         let part = |part: &Option<String>| part.clone().unwrap_or_default();
         fnv(&format!("{}/{}", part(&self.system), part(&self.product)))
     }
 
-    /// Compares the parts that both know.
-    pub fn compare(&self, other: &Fingerprint) -> Likeness {
+    /// Compares the parts that are known in both fingerprints.
+    pub fn compare(&self, other: &Fingerprint) -> FingerprintMatch {
         let parts = [(&self.system, &other.system), (&self.product, &other.product)];
         let known = parts.into_iter().filter_map(|(one, other)| one.as_ref().zip(other.as_ref()));
         match known.filter(|(one, other)| one != other).count() {
-            0 => Likeness::Same,
-            1 => Likeness::Partly,
-            _ => Likeness::Other,
+            0 => FingerprintMatch::Same,
+            1 => FingerprintMatch::Partial,
+            _ => FingerprintMatch::Different,
         }
     }
 }
@@ -97,7 +95,7 @@ fn hash(text: &str) -> String {
     format!("{:016x}", fnv(text))
 }
 
-/// FNV-1a, 64 bits: the same in every release, and the ids cannot be read off it.
+/// Computes the 64-bit FNV-1a hash. It is stable across releases, and does not show the original ID.
 fn fnv(text: &str) -> u64 {
     text.bytes()
         .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
@@ -113,13 +111,13 @@ mod tests {
     }
 
     #[test]
-    fn only_what_both_know_is_compared() {
+    fn unknown_parts_are_not_compared() {
         let one = machine("a", "b");
-        assert_eq!(one.compare(&machine("a", "b")), Likeness::Same);
-        assert_eq!(one.compare(&machine("", "b")), Likeness::Same);
-        assert_eq!(one.compare(&machine("", "")), Likeness::Same);
-        assert_eq!(one.compare(&machine("a", "c")), Likeness::Partly);
-        assert_eq!(one.compare(&machine("c", "")), Likeness::Partly);
-        assert_eq!(one.compare(&machine("c", "d")), Likeness::Other);
+        assert_eq!(one.compare(&machine("a", "b")), FingerprintMatch::Same);
+        assert_eq!(one.compare(&machine("", "b")), FingerprintMatch::Same);
+        assert_eq!(one.compare(&machine("", "")), FingerprintMatch::Same);
+        assert_eq!(one.compare(&machine("a", "c")), FingerprintMatch::Partial);
+        assert_eq!(one.compare(&machine("c", "")), FingerprintMatch::Partial);
+        assert_eq!(one.compare(&machine("c", "d")), FingerprintMatch::Different);
     }
 }

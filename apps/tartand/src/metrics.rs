@@ -29,7 +29,7 @@ type Labelled<const N: usize, M> = Family<[(&'static str, &'static str); N], M>;
 
 /// The agent's metrics. Any thread may use them.
 pub struct Metrics {
-    /// These two are not among the samples, because they must become 0 when the event loop does not answer.
+    /// `healthy` and `ready` are not in `scraped`, because they must become 0 when the event loop does not answer.
     pub(crate) healthy: Gauge,
     pub(crate) ready: Gauge,
     pub(crate) policy_staged: Gauge,
@@ -48,7 +48,7 @@ pub struct Metrics {
 #[derive(Debug, Default)]
 struct Scraped(Mutex<Samples>);
 
-/// The usual metrics of a process, with its start time.
+/// Collects the standard Prometheus process metrics. The field is the start time of the process.
 #[derive(Debug)]
 struct Process(SystemTime);
 

@@ -1,4 +1,4 @@
-//! The event loop's side of the DNS server for containers: what the server's thread reports, and the list of its clients.
+//! The event loop's view of the DNS server for containers: the state that the server reports, and its clients.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -22,12 +22,11 @@ pub struct NameReport {
     pub resolvers: Vec<IpAddr>,
 }
 
-/// The addresses of this node's pods, which the server reads without waiting for the event loop. Clones share them.
+/// This node's pods by address. The DNS server reads the map without waiting for the event loop. Clones share it.
 #[derive(Debug, Clone, Default)]
 pub struct NameClients(Arc<RwLock<BTreeMap<IpAddr, NameClient>>>);
 
 impl NameClients {
-    /// Returns the pod with this address.
     pub(crate) fn get(&self, address: IpAddr) -> Option<NameClient> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).get(&address).cloned()
     }
@@ -59,8 +58,8 @@ impl NameStatus {
         *self.clients.0.write().unwrap_or_else(PoisonError::into_inner) = query::name_clients(world);
     }
 
-    /// Returns the addresses at which the server answers. The list is empty while it has failed, because podman's containers
-    /// would use no other server.
+    /// Returns the addresses of the DNS server. Returns none while the server has failed, because podman's containers
+    /// would not fall back to another server.
     pub(crate) fn servers(&self, world: &World) -> Vec<IpAddr> {
         if self.report.failure.is_some() { Vec::new() } else { query::name_servers(world) }
     }
@@ -75,7 +74,7 @@ impl Monitored for NameStatus {
         {
             out.add(Code::NamesNotServed, format!("containers cannot resolve each other's names: {reason}"));
         }
-        // A firewall is right to drop queries from other machines.
+        // Ignore the uplink: a firewall should drop DNS queries from other machines.
         let uplink = world.local.uplink().map(|uplink| &uplink.name);
         let links = Names::of(self.report.blocked_links.iter().filter(|link| Some(*link) != uplink));
         if links.count() > 0 {

@@ -1,4 +1,4 @@
-//! Who this node is: an id kept on disk, a name, and a lock so that only one agent runs.
+//! The node's identity (a name, and an ID stored on disk), and the lock that prevents a second agent from running.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -19,15 +19,16 @@ use serde::{Deserialize, Serialize};
 use tartan_model::{NodeId, NodeName};
 use tracing::{info, warn};
 
-use crate::machine::{Fingerprint, Likeness, Machine};
+use crate::machine::{Fingerprint, FingerprintMatch, Machine};
 
-/// How long a killed agent may still hold its locks: its last thread ends after its first.
-const DYING: Duration = Duration::from_secs(1);
-const PAUSE: Duration = Duration::from_millis(10);
-/// The file of the node's id, and that of the machine on which it is used.
+/// Maximum time to wait for the locks. A killed agent holds them until its last thread has exited.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(10);
+/// The file in the state directory that stores the node's ID.
 const ID: &str = "node.json";
+/// The file in the state directory that identifies the machine on which the ID is used.
 const MACHINE: &str = "machine.json";
-/// What else is of this node only: the records of its pods, the key by which peers know it, and its part of a mesh.
+/// The other files that belong to one node only: its pod records, its keys, and its share of the mesh's state.
 const RECORDS: [&str; 9] = [
     "records.db",
     "records.db-wal",
@@ -39,33 +40,31 @@ const RECORDS: [&str; 9] = [
     "mesh.db-shm",
     "mesh.key",
 ];
-/// The name of the lock of a network namespace: each namespace has one of that name (unix(7), abstract sockets).
+/// The name of the abstract socket that locks the network namespace. Such names are per namespace (unix(7)).
 const NAMESPACE: &[u8] = b"tartand";
 
 /// This node's id and name.
 #[derive(Debug, Clone)]
 pub struct Identity {
-    /// Its stable id.
+    /// The ID, which stays the same across restarts and reboots.
     pub id: NodeId,
-    /// Its name, unique among the nodes that live.
+    /// The name, which is unique among the live nodes.
     pub name: NodeName,
-    /// The machine that it runs on, as far as that can be told from others.
+    /// The fingerprint of the machine that the node runs on.
     pub machine: Fingerprint,
-    /// The id was used on this machine in this boot. Any other agent with the id runs on a copy.
+    /// True if the ID was already used on this machine since it booted. Any other agent with this ID is a clone.
     pub is_original: bool,
 }
 
-/// As long as this lives, no second agent runs on this node.
+/// A lock that prevents a second agent from running on this node. Dropping it releases the lock.
 pub struct Lock {
     _state: Flock<File>,
     _namespace: Option<OwnedFd>,
 }
 
 impl Lock {
-    /// Locks the state folder and, by a name in the abstract socket space, the network namespace.
-    ///
-    /// # Errors
-    /// When another agent holds one of them.
+    /// Locks the state directory with a lock file, and the network namespace with an abstract socket. Fails if another
+    /// agent holds one of the locks.
     pub fn take(state_dir: &Path) -> anyhow::Result<Lock> {
         let taken = |what: String| {
             anyhow!(
@@ -76,7 +75,7 @@ impl Lock {
             .with_context(|| format!("cannot create the state directory {}", state_dir.display()))?;
         let path = state_dir.join("tartand.lock");
         let file = File::create(&path).with_context(|| format!("cannot write {}", path.display()))?;
-        let until = Instant::now() + DYING;
+        let until = Instant::now() + LOCK_TIMEOUT;
         let state = lock_file(file, until).map_err(|_| taken(path.display().to_string()))?;
         loop {
             if let Some(namespace) = claim_namespace()? {
@@ -85,7 +84,7 @@ impl Lock {
             if Instant::now() >= until {
                 break;
             }
-            sleep(PAUSE);
+            sleep(LOCK_RETRY_INTERVAL);
         }
         match holder_of_namespace()? {
             Some(holder) if holder.uid() != geteuid().as_raw() => {
@@ -107,11 +106,11 @@ fn lock_file(mut file: File, until: Instant) -> nix::Result<Flock<File>> {
             Err((_, error)) if Instant::now() >= until => return Err(error),
             Err((back, _)) => file = back,
         }
-        sleep(PAUSE);
+        sleep(LOCK_RETRY_INTERVAL);
     }
 }
 
-/// Listens under the name; returns None if another process does.
+/// Listens on the abstract socket that locks the namespace. Returns `None` if another process has bound it.
 fn claim_namespace() -> anyhow::Result<Option<OwnedFd>> {
     let own = open_namespace()?;
     if bind(own.as_raw_fd(), &UnixAddr::new_abstract(NAMESPACE)?).is_err() {
@@ -121,8 +120,11 @@ fn claim_namespace() -> anyhow::Result<Option<OwnedFd>> {
     Ok(Some(own))
 }
 
-/// Who listens under the name; None if that is unknown. Any user may take such a name, so a process of another user costs
-/// only this lock. It never accepts, so each question stays in its queue: asked once a start, and never waited for.
+/// Returns the credentials of the process that listens on the namespace's lock socket, or `None` if they are unknown.
+/// Any user can bind an abstract name, so the caller must not mistake another user's process for an agent.
+///
+/// The holder never accepts connections, so each one stays in its backlog. This function therefore does not block, and
+/// is called only once per start.
 fn holder_of_namespace() -> anyhow::Result<Option<UnixCredentials>> {
     let other = open_namespace()?;
     let name = UnixAddr::new_abstract(NAMESPACE)?;
@@ -135,13 +137,13 @@ fn open_namespace() -> nix::Result<OwnedFd> {
     socket(AddressFamily::Unix, SockType::Stream, flags, None)
 }
 
-/// The node's id as it is kept. Fields of later releases are ignored, and stay in the file.
+/// The contents of `node.json`. Fields that later releases add are ignored, and remain in the file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct StoredNode {
     id: NodeId,
 }
 
-/// The machine on which the id was last known to be used by this agent only.
+/// The contents of `machine.json`: the machine and boot in which the ID was last confirmed to be unique.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct StoredMachine {
     id: NodeId,
@@ -152,52 +154,44 @@ struct StoredMachine {
 }
 
 impl Identity {
-    /// The id on disk, or a new one that is on disk before it is used. A disk that was copied to another machine keeps its id
-    /// where it was: here it gets a new one, and the records of the other machine's pods go.
-    ///
-    /// # Errors
-    /// When the id cannot be read or written.
+    /// Loads the node's ID from disk, or creates and saves a new one. If the state directory was copied from another
+    /// machine, this node gets a new ID, and the copied pod records are deleted.
     pub fn load_or_make(state_dir: &Path, name: NodeName, machine: &Machine) -> anyhow::Result<Identity> {
         let Some(StoredNode { id }) = stored_id(state_dir)? else {
             return Identity::make(state_dir, name, machine);
         };
-        // Release 0.1.0 keeps none.
+        // Release 0.1.0 does not write `machine.json`.
         let unknown = StoredMachine { id, machine: Fingerprint::default(), boot: None };
         let stored = stored_machine(state_dir).filter(|stored| stored.id == id).unwrap_or(unknown);
         let Machine { fingerprint, boot } = machine;
-        // The ids of a machine may be changed while it runs. Where they tell less, the cluster is asked.
+        // A machine's IDs can change while it runs, so the same boot ID rules out a clone. If only one of the IDs
+        // differs, the check is left to the registration in the cluster.
         let is_same_boot = boot.is_some() && stored.boot == *boot;
-        if stored.machine.compare(fingerprint) == Likeness::Other && !is_same_boot {
+        if stored.machine.compare(fingerprint) == FingerprintMatch::Different && !is_same_boot {
             warn!("the state directory was copied from node {}, which runs on another machine", stored.id);
             return Identity::replace(state_dir, name, machine);
         }
-        let is_original = is_same_boot && stored.machine.compare(fingerprint) == Likeness::Same;
+        let is_original = is_same_boot && stored.machine.compare(fingerprint) == FingerprintMatch::Same;
         Ok(Identity { id: stored.id, name, machine: fingerprint.clone(), is_original })
     }
 
-    /// Returns true if one of the machine's ids differs from those with which this node's id was last used.
+    /// Returns true if one of the machine's IDs has changed since this node's ID was last used.
     pub(crate) fn has_changed_machine(&self, state_dir: &Path, machine: &Machine) -> bool {
         let stored = stored_machine(state_dir).filter(|stored| stored.id == self.id);
-        stored.is_some_and(|stored| stored.machine.compare(&machine.fingerprint) != Likeness::Same)
+        stored.is_some_and(|stored| stored.machine.compare(&machine.fingerprint) != FingerprintMatch::Same)
     }
 
-    /// Notes that the id is this machine's: no other that lives has it.
-    ///
-    /// # Errors
-    /// When that cannot be written.
+    /// Records on disk that the ID belongs to this machine. Call this once no other live node is known to use it.
     pub fn confirm(&self, state_dir: &Path, machine: &Machine) -> anyhow::Result<()> {
         let Machine { fingerprint, boot } = machine.clone();
         let now = StoredMachine { id: self.id, machine: fingerprint, boot };
         if stored_machine(state_dir).as_ref() == Some(&now) {
             return Ok(());
         }
-        keep(&state_dir.join(MACHINE), &now)
+        save(&state_dir.join(MACHINE), &now)
     }
 
-    /// Makes a copy of another node a node of its own, without the records of the other one's pods.
-    ///
-    /// # Errors
-    /// When the id cannot be written, or the records cannot be removed.
+    /// Gives a cloned node a new ID, and deletes the records and keys that were copied from the original.
     pub fn replace(state_dir: &Path, name: NodeName, machine: &Machine) -> anyhow::Result<Identity> {
         for file in RECORDS {
             match fs::remove_file(state_dir.join(file)) {
@@ -216,8 +210,8 @@ impl Identity {
         random(&mut bytes)?;
         let id = NodeId::from_bytes(bytes);
         let Machine { fingerprint, boot } = machine.clone();
-        keep(&state_dir.join(ID), &StoredNode { id })?;
-        keep(&state_dir.join(MACHINE), &StoredMachine { id, machine: fingerprint.clone(), boot })?;
+        save(&state_dir.join(ID), &StoredNode { id })?;
+        save(&state_dir.join(MACHINE), &StoredMachine { id, machine: fingerprint.clone(), boot })?;
         info!("this machine is node {id} from now on");
         Ok(Identity { id, name, machine: fingerprint, is_original: true })
     }
@@ -234,12 +228,12 @@ fn stored_id(state_dir: &Path) -> anyhow::Result<Option<StoredNode>> {
     }
 }
 
-/// Without it, the cluster tells whether another machine has the id.
+/// Reads `machine.json`. Errors are ignored, because the cluster can also detect that another machine uses the ID.
 fn stored_machine(state_dir: &Path) -> Option<StoredMachine> {
     serde_json::from_slice(&fs::read(state_dir.join(MACHINE)).ok()?).ok()
 }
 
-fn keep(path: &Path, stored: &impl Serialize) -> anyhow::Result<()> {
+fn save(path: &Path, stored: &impl Serialize) -> anyhow::Result<()> {
     tartan_files::replace(path, &serde_json::to_vec(stored)?, 0o644)
         .with_context(|| format!("cannot save the node's id in {}", path.display()))
 }
@@ -249,7 +243,7 @@ pub(crate) fn random(bytes: &mut [u8]) -> anyhow::Result<()> {
     getrandom::fill(bytes).context("cannot get random bytes from the kernel")
 }
 
-/// A random number; 0 where there is none to be had.
+/// Returns a random number, or 0 if the kernel's random source fails.
 pub(crate) fn random_u64() -> u64 {
     let mut bytes = [0; 8];
     if let Err(error) = random(&mut bytes) {

@@ -1,4 +1,4 @@
-//! What the event loop sleeps on: descriptors and deadlines that the components register.
+//! The descriptors and deadlines that the event loop waits for. Each component registers its own.
 
 use std::os::fd::BorrowedFd;
 use std::time::{Duration, Instant};
@@ -7,47 +7,44 @@ use anyhow::Context;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-/// The longest sleep without a deadline.
-const LONGEST: Duration = Duration::from_secs(600);
+/// Sleep time if no component has a deadline.
+const IDLE_SLEEP: Duration = Duration::from_secs(600);
 
-/// Descriptors and deadlines for one sleep.
+/// The descriptors and deadlines for one call of poll(2).
 #[derive(Default)]
 pub(crate) struct PollSet<'a> {
-    /// Each with whether it calls for a tick.
+    /// Each descriptor, with a flag that is true if it triggers a full event loop iteration when it is readable.
     fds: Vec<(BorrowedFd<'a>, bool)>,
     tick_at: Option<Instant>,
     wake_at: Option<Instant>,
 }
 
 impl<'a> PollSet<'a> {
-    /// Has the loop tick when a descriptor is readable.
+    /// Requests a full iteration of the event loop when `fd` is readable.
     pub(crate) fn tick_on(&mut self, fd: BorrowedFd<'a>) {
         self.fds.push((fd, true));
     }
 
-    /// Wakes the loop without a tick: the component looks for itself.
+    /// Wakes the loop when `fd` is readable, but requests no full iteration. The component reads the descriptor itself.
     pub(crate) fn wake_on(&mut self, fd: BorrowedFd<'a>) {
         self.fds.push((fd, false));
     }
 
-    /// Has the loop tick at this time at the latest.
+    /// Requests a full iteration of the event loop no later than `at`.
     pub(crate) fn tick_at(&mut self, at: impl IntoIterator<Item = Instant>) {
         self.tick_at = self.tick_at.into_iter().chain(at).min();
     }
 
-    /// Wakes the loop at this time at the latest, without a tick.
+    /// Wakes the loop no later than `at`, but requests no full iteration.
     pub(crate) fn wake_at(&mut self, at: impl IntoIterator<Item = Instant>) {
         self.wake_at = self.wake_at.into_iter().chain(at).min();
     }
 
-    /// Sleeps; returns whether a tick is due.
-    ///
-    /// # Errors
-    /// When the descriptors cannot be polled.
+    /// Sleeps until a descriptor is readable or a deadline passes. Returns true if a full event loop iteration is due.
     pub(crate) fn wait(self) -> anyhow::Result<bool> {
         let now = Instant::now();
-        let wake_at = self.tick_at.into_iter().chain(self.wake_at).min().unwrap_or(now + LONGEST);
-        // Rounded up, so as not to wake just before.
+        let wake_at = self.tick_at.into_iter().chain(self.wake_at).min().unwrap_or(now + IDLE_SLEEP);
+        // Round up to whole milliseconds, so that the loop does not wake just before the deadline.
         let left = wake_at.saturating_duration_since(now).as_millis() + 1;
         let timeout = if wake_at <= now {
             PollTimeout::ZERO
@@ -62,7 +59,7 @@ impl<'a> PollSet<'a> {
         }
         let is_ready =
             |(fd, (_, ticks)): (&PollFd<'_>, &(BorrowedFd<'_>, bool))| *ticks && fd.any() == Some(true);
-        let is_told = fds.iter().zip(&self.fds).any(is_ready);
-        Ok(is_told || self.tick_at.is_some_and(|at| Instant::now() >= at))
+        let is_readable = fds.iter().zip(&self.fds).any(is_ready);
+        Ok(is_readable || self.tick_at.is_some_and(|at| Instant::now() >= at))
     }
 }

@@ -1,4 +1,4 @@
-//! The start of `tartand`: reads the configuration, builds the agent and runs it.
+//! The entry point of `tartand`: reads the configuration, builds the agent and runs it.
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -19,7 +19,7 @@ use crate::agent::{Agent, End, Parts};
 use crate::api::{HttpApi, SocketApi, show_health};
 use crate::authorizer::AuthorizerThread;
 use crate::cluster::{self, IdentityTaken};
-use crate::config::{Config, Guards, StoreUrl, complain, print_man_page};
+use crate::config::{Config, Guards, StoreUrl, print_error, print_man_page};
 use crate::conflist;
 use crate::containers::{Containers, DaemonSettings};
 use crate::event::Inbox;
@@ -35,14 +35,15 @@ use crate::tunnel::{TunnelConfig, TunnelThread};
 
 /// The log target of messages about the program as a whole.
 const LOG: &str = "tartand";
-/// The exit code where the configuration or the place is wrong, and where the store cannot be reached.
-const WRONG: u8 = 2;
-const UNREACHABLE: u8 = 3;
+/// The exit code for an invalid configuration, or a host on which the agent cannot run.
+const EXIT_INVALID: u8 = 2;
+/// The exit code for a store that cannot be reached.
+const EXIT_STORE_UNREACHABLE: u8 = 3;
 
-/// Runs the agent with the arguments and the environment of this process. `commit` is the one it was built from.
+/// Runs the agent with this process's arguments and environment. `commit` is the Git commit that it was built from.
 pub fn main(commit: &str) -> ExitCode {
     use_one_arena();
-    // For packages: no flag, as nobody else needs it.
+    // Only packaging needs `--man-page`, so it is not a documented flag.
     if std::env::args().nth(1).is_some_and(|word| word == "--man-page") {
         return print_man_page();
     }
@@ -51,7 +52,8 @@ pub fn main(commit: &str) -> ExitCode {
         Err(refused) => return refused.exit(),
     };
     let filter = EnvFilter::try_new(&config.log).unwrap_or_else(|_| EnvFilter::new("info"));
-    // A line that cannot be written is lost: the default writes about that to standard error, and panics if it is the one.
+    // Drop log lines that cannot be written. By default, tracing reports such a failure on standard error, and panics
+    // if standard error is the stream that failed.
     let to_journal = service::logs_to_journal();
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(LogWriter { to_journal });
     let log = log.with_ansi(false).log_internal_errors(false);
@@ -65,21 +67,21 @@ pub fn main(commit: &str) -> ExitCode {
         Ok(End::Restart) => {
             let error = restart();
             error!(target: LOG, "cannot restart: {error}");
-            ExitCode::from(WRONG)
+            ExitCode::from(EXIT_INVALID)
         }
         Err(error) => {
             error!(target: LOG, "{error:#}");
-            complain(&format_args!("{error:#}"));
+            print_error(&format_args!("{error:#}"));
             let is_unreachable = error.chain().any(|cause| cause.is::<tartan_store::StoreError>());
-            ExitCode::from(if is_unreachable { UNREACHABLE } else { WRONG })
+            ExitCode::from(if is_unreachable { EXIT_STORE_UNREACHABLE } else { EXIT_INVALID })
         }
     }
 }
 
-/// Replaces this process by a new one, which reads the configuration again. Returns only if that fails.
+/// Executes the program again in this process, so that it rereads the configuration. Returns only on failure.
 fn restart() -> std::io::Error {
     let program = match std::env::current_exe() {
-        // An upgrade has replaced the program.
+        // The kernel appends " (deleted)" to the path if an upgrade has replaced the program's file.
         Ok(program) => program.to_string_lossy().trim_end_matches(" (deleted)").to_owned(),
         Err(error) => return error,
     };
@@ -90,15 +92,16 @@ fn run(config: &Config) -> anyhow::Result<End> {
     if let Some(point) = tartan_fault::Point::chosen() {
         warn!(target: LOG, "{}: this agent will kill itself at fault point {}", tartan_fault::VARIABLE, point.name());
     }
-    // The event loop reads signals from a descriptor: blocked before any thread is made, so that none gets them.
+    // The event loop reads signals from a signalfd. Block them now, so that all later threads inherit the mask.
     let signals = block_signals()?;
-    allow_descriptors();
+    raise_open_file_limit();
     let _lock = Lock::take(&config.state_dir)?;
     let machine = Machine::find(config.machine.clone());
     let mut identity = Identity::load_or_make(&config.state_dir, config.node_name.clone(), &machine)?;
     let metrics = Arc::new(Metrics::new());
     let (inbox, events) = Inbox::new()?;
-    // First of all: without it no packets pass by the sleeve. A node that may be a copy of another one asks the cluster first.
+    // Start the userspace tunnel first, because its traffic is interrupted until it runs. A node that may be a clone
+    // must register with the cluster before it starts the tunnel.
     let start = |identity: &Identity| start_tunnel(config, identity, &inbox);
     let mut tunnel = identity.is_original.then(|| start(&identity)).transpose()?;
     let join = |identity: &Identity| cluster::start(identity, config, &metrics, inbox.cluster_events());
@@ -111,19 +114,19 @@ fn run(config: &Config) -> anyhow::Result<End> {
         }
         joined => joined?,
     };
-    // Only a copy of this node would need it.
+    // A failure is not fatal, because the record is only needed to detect clones of this node.
     if cluster.is_registered()
         && let Err(error) = identity.confirm(&config.state_dir, &machine)
     {
         warn!(target: LOG, "{error:#}");
     }
-    // It ends last: the next agent is about to start.
+    // The tunnel is dropped last, so that it forwards packets until just before the next agent starts.
     let tunnel = Arc::new(tunnel.map_or_else(|| start(&identity), Ok)?);
     tunnel.join(cluster.clone());
     let journal = Journal::open_in_boot(&config.state_dir, machine.boot)?;
     let kernel = open_kernel(config)?;
     let server = tartan_rpc::Server::bind(&config.socket())?;
-    if let Err(error) = take_left_dels(&config.socket(), &journal) {
+    if let Err(error) = import_queued_dels(&config.socket(), &journal) {
         warn!(target: LOG, "pods deleted while the agent was down are not cleaned up until the next start: {error:#}");
     }
     let installation = Installation::of(config);
@@ -151,7 +154,8 @@ fn run(config: &Config) -> anyhow::Result<End> {
     let mut agent = Agent::build(parts, Instant::now())?;
     let http = HttpApi::new(inbox.clone(), cluster.clone(), metrics.clone());
     show_health(inbox.clone(), cluster.clone())?;
-    // Before this agent is ready: dockerd starts next, and gives containers up whose driver does not listen.
+    // Start Docker's driver before reporting readiness. dockerd starts right after that, and does not start containers
+    // whose network driver is not listening.
     let containers = start_containers(config, &inbox, &metrics)?;
     let internal = containers.as_ref().map(|containers| containers.internal_subnets()).unwrap_or_default();
     let resolvers = containers.as_ref().map(|containers| containers.chosen_resolvers()).unwrap_or_default();
@@ -183,10 +187,10 @@ fn run(config: &Config) -> anyhow::Result<End> {
         }
         wrong.is_none()
     });
-    // systemd kills a service that says that it stops and does not.
+    // A restart must not send `STOPPING=1`: systemd kills a service that announces a stop and keeps running.
     let is_restart = matches!(outcome, Ok(End::Restart));
     service::notify(if is_restart { "RELOADING=1" } else { "STOPPING=1" });
-    // Whoever asks from now on learns that the agent is stopping. The kernel goes on forwarding.
+    // From here on, requests fail with "the agent is stopping". The kernel keeps forwarding packets.
     drop(agent);
     server.shutdown();
     cluster.stop();
@@ -204,7 +208,7 @@ fn start_tunnel(config: &Config, identity: &Identity, inbox: &Inbox) -> anyhow::
     TunnelThread::start(tunnel, inbox.tunnel_events())
 }
 
-/// In Kubernetes the kubelet starts all containers, and asks by CNI.
+/// Starts the integration with Docker and podman. Returns `None` in Kubernetes, which adds all containers by CNI.
 fn start_containers(
     config: &Config,
     inbox: &Inbox,
@@ -223,18 +227,19 @@ fn start_containers(
     Ok(Some(Arc::new(containers)))
 }
 
-/// Records the DELs that the plugin has left for this agent. The socket must be bound, so that the plugin leaves no more.
-fn take_left_dels(socket: &Path, journal: &Journal) -> anyhow::Result<()> {
+/// Moves the DEL requests that the CNI plugin queued while the agent was down into the journal. The agent's socket must
+/// already be bound, so that the plugin queues no more.
+fn import_queued_dels(socket: &Path, journal: &Journal) -> anyhow::Result<()> {
     let left = DelQueue::beside(socket).list();
     journal.begin_dels(left.iter().map(|(_, del)| &del.key))?;
-    // One that stays is done again by the next agent.
+    // If a file cannot be removed, the next agent repeats that DEL, which is harmless.
     left.iter().for_each(|(file, _)| drop(std::fs::remove_file(file)));
     Ok(())
 }
 
-/// Takes all descriptors that the system allows: a process may have 1024 unless it asks for more (getrlimit(2)), and each thread
-/// of each pod's Envoy has a connection.
-fn allow_descriptors() {
+/// Raises the soft limit on open files to the hard limit (getrlimit(2)). The default of 1024 is too low, because each
+/// thread of each pod's Envoy opens a connection to the agent.
+fn raise_open_file_limit() {
     let limit = Resource::RLIMIT_NOFILE;
     if let Err(error) = getrlimit(limit).and_then(|(_, most)| setrlimit(limit, most, most)) {
         warn!(target: LOG, "cannot raise the open file limit: {error}");

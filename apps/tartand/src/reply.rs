@@ -1,4 +1,4 @@
-//! Typed replies between the threads of the agent. JSON comes into being at the socket only.
+//! Typed replies between the agent's threads. They are converted to JSON only at the agent's socket.
 
 use std::error::Error;
 use std::io;
@@ -7,29 +7,29 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use nix::errno::Errno;
 use tartan_api::rpc::{Failure, FailureCode};
 
-/// Where the answer to a request goes.
+/// The handle through which the answer to one request is sent.
 #[derive(Debug)]
 pub struct Reply<T>(SyncSender<Result<T, Failure>>);
 
 impl<T> Reply<T> {
-    /// Makes a reply and the end that receives its answer.
+    /// Creates a reply handle, and the receiver for its answer.
     pub fn channel() -> (Reply<T>, Receiver<Result<T, Failure>>) {
         let (sender, receiver) = sync_channel(1);
         (Reply(sender), receiver)
     }
 
-    /// Sends the answer. Whoever asked may have gone away, which is theirs to decide.
+    /// Sends the answer. It is discarded if the requester has stopped waiting.
     pub(crate) fn send(self, answer: Result<T, Failure>) {
         let _ = self.0.try_send(answer);
     }
 }
 
-/// An error with its causes.
+/// Formats an error and its causes, separated by colons.
 pub(crate) fn error_chain(error: &(dyn Error + 'static)) -> String {
     causes(error).skip(1).fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }
 
-/// What an error of the kernel means to a container runtime: whatever only lacks descriptors or memory may be tried again.
+/// Converts a kernel error to a failure for a container runtime. A lack of descriptors or memory becomes `TryAgain`.
 pub(crate) fn kernel_failure(about: &str, error: &(dyn Error + 'static)) -> Failure {
     let lacks_room = |cause: &(dyn Error + 'static)| {
         let errno = cause.downcast_ref::<io::Error>().and_then(io::Error::raw_os_error);
@@ -44,7 +44,6 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
     std::iter::successors(Some(error), |cause: &&'a (dyn Error + 'static)| (*cause).source())
 }
 
-/// Builds a failure.
 pub(crate) fn failure(code: FailureCode, message: impl Into<String>) -> Failure {
     Failure { code, message: message.into() }
 }

@@ -1,5 +1,4 @@
-//! Talks to the service manager that started the agent: readiness and its watchdog (sd_notify(3)), and levels of log lines
-//! (sd-daemon(3)).
+//! Integration with systemd: readiness and watchdog notifications (sd_notify(3)), and log levels (sd-daemon(3)).
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Stderr, Write, stderr};
@@ -12,37 +11,38 @@ use std::time::{Duration, Instant};
 use tracing::{Level, Metadata, debug};
 use tracing_subscriber::fmt::MakeWriter;
 
-/// How long to wait after a report to the watchdog could not be sent.
+/// Delay before a failed watchdog notification is retried.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Reports a state such as `READY=1`. Without a service manager that listens, nothing happens.
+/// Sends a state such as `READY=1` to the service manager. Does nothing if there is no service manager.
 pub fn notify(state: &str) {
     if let Some(manager) = std::env::var_os("NOTIFY_SOCKET") {
         send(&manager, state, true);
     }
 }
 
-/// Reports to the service manager's watchdog that the event loop ticks. Without reports, the manager restarts the agent.
+/// Notifies the service manager's watchdog that the event loop is running. Otherwise the manager restarts the agent.
 pub(crate) struct Watchdog {
-    /// The manager's socket, as `$NOTIFY_SOCKET` names it.
+    /// The manager's socket, from `$NOTIFY_SOCKET`.
     manager: OsString,
-    /// Half of the manager's limit, as sd_watchdog_enabled(3) recommends.
+    /// The time between notifications: half of the watchdog timeout, as sd_watchdog_enabled(3) recommends.
     interval: Duration,
     due: Instant,
 }
 
 impl Watchdog {
-    /// Returns None unless a service manager watches this process.
+    /// Reads the watchdog settings from the environment. Returns `None` if no service manager watches this process.
     pub(crate) fn find(now: Instant) -> Option<Watchdog> {
         let limit = std::env::var("WATCHDOG_USEC").ok()?;
         let pid = std::env::var("WATCHDOG_PID").ok();
         Watchdog::new(std::env::var_os("NOTIFY_SOCKET")?, &limit, pid.as_deref(), now)
     }
 
-    /// The first report is due at once: while an agent restarts itself on SIGHUP, the manager's time goes on.
+    /// Parses the watchdog settings. The first notification is due at once, because the manager's timer keeps running
+    /// while the agent restarts itself on SIGHUP.
     fn new(manager: OsString, limit: &str, pid: Option<&str>, now: Instant) -> Option<Watchdog> {
         let limit = limit.parse::<u64>().ok().filter(|limit| *limit > 0)?;
-        // Programs that a watched process starts inherit its variables.
+        // Child processes inherit the variables, so check that they are meant for this process.
         let is_watched = pid.is_none_or(|pid| pid.parse::<u32>() == Ok(std::process::id()));
         if !is_watched {
             return None;
@@ -50,12 +50,12 @@ impl Watchdog {
         Some(Watchdog { manager, interval: Duration::from_micros(limit) / 2, due: now })
     }
 
-    /// When the event loop has to tick for the next report.
+    /// Returns the time at which the next notification is due.
     pub(crate) fn due(&self) -> Instant {
         self.due
     }
 
-    /// Reports the end of a tick that began at `now`, if a report is due.
+    /// Notifies the watchdog if a notification is due. Call this after each event loop iteration, with its start time.
     pub(crate) fn report(&mut self, now: Instant) {
         if now < self.due {
             return;
@@ -65,7 +65,8 @@ impl Watchdog {
     }
 }
 
-/// Sends a state to the service manager; returns whether that succeeded. If the manager's queue is full, this waits or fails.
+/// Sends a state to the service manager, and returns true on success. If the manager's queue is full, blocks if
+/// `may_wait` and fails otherwise.
 fn send(manager: &OsStr, state: &str, may_wait: bool) -> bool {
     let address = match manager.as_bytes() {
         [b'@', name @ ..] => SocketAddr::from_abstract_name(name),
@@ -82,21 +83,20 @@ fn send(manager: &OsStr, state: &str, may_wait: bool) -> bool {
     sent.is_ok()
 }
 
-/// Whether standard error leads to the journal (systemd.exec(5), `$JOURNAL_STREAM`), which knows the time of each line.
+/// Returns true if standard error goes to the systemd journal, which adds its own timestamps (systemd.exec(5)).
 pub fn logs_to_journal() -> bool {
     let Ok(stream) = std::env::var("JOURNAL_STREAM") else { return false };
     let own = std::fs::metadata("/proc/self/fd/2").map(|file| format!("{}:{}", file.dev(), file.ino()));
     own.is_ok_and(|own| own == stream)
 }
 
-/// Writes log lines to standard error, each behind its level if the journal reads them.
+/// Writes log lines to standard error. For the systemd journal, each line is prefixed with its level.
 #[derive(Debug, Clone, Copy)]
 pub struct LogWriter {
-    /// Whether the journal reads them.
+    /// True if standard error is connected to the systemd journal.
     pub to_journal: bool,
 }
 
-/// Writes one log line.
 #[derive(Debug)]
 pub struct LogLine {
     prefix: Option<&'static str>,
@@ -124,7 +124,7 @@ impl<'a> MakeWriter<'a> for LogWriter {
 impl Write for LogLine {
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
         if let Some(prefix) = self.prefix.take() {
-            // One write for each line: others may write to the same place.
+            // Write the prefix and the line in one call, so that other writers' output cannot come between them.
             let line = [prefix.as_bytes(), text].concat();
             return self.output.write_all(&line).map(|()| text.len());
         }
@@ -150,7 +150,7 @@ mod tests {
         let (path, start) = (folder.path().join("notify"), Instant::now());
         let mut watchdog = Watchdog::new(path.clone().into(), "600000000", None, start).unwrap();
         watchdog.report(start);
-        assert_eq!(watchdog.due(), start + RETRY, "nobody listens yet");
+        assert_eq!(watchdog.due(), start + RETRY, "the manager's socket does not exist yet");
         let manager = UnixDatagram::bind(&path).unwrap();
         manager.set_nonblocking(true).unwrap();
         let is_reported = |second: u64| {
@@ -173,12 +173,12 @@ mod tests {
         assert!(!is_watched("0", None) && !is_watched("10min", None));
     }
 
-    /// The agent ends with 2 or 3 if something is wrong with its configuration, its place or its store.
+    /// The agent exits with 2 if its configuration or host is unusable, and with 3 if its store is unreachable.
     #[test]
     fn systemd_waits_before_it_starts_an_agent_again_that_refused_to_run() {
         let unit = std::fs::read_to_string(root().join("deploy/systemd/tartand.service")).unwrap();
         let line = unit.lines().find_map(|line| line.strip_prefix("ExecStopPost=/bin/sh -c '")).unwrap();
-        // systemd.service(5) writes a dollar sign as two.
+        // In a unit file, `$$` stands for one dollar sign (systemd.service(5)).
         let command = line.strip_suffix('\'').unwrap().replace("$$", "$");
         let script = format!("sleep() {{ echo waits; }}; {command}");
         let waits = |status: &str| {

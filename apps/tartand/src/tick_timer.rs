@@ -1,13 +1,13 @@
-//! Which component a slow tick was spent in.
+//! Measures the iterations (ticks) of the event loop, and logs which component made one slow.
 
 use std::time::{Duration, Instant};
 
 use tracing::warn;
 
-/// A tick that takes longer is logged.
+/// Duration from which an iteration of the event loop is logged as slow.
 const SLOW: Duration = Duration::from_millis(100);
 
-/// Measures a tick, component by component.
+/// Measures one iteration of the event loop, component by component.
 pub(crate) struct TickTimer {
     start: Instant,
     last: Instant,
@@ -20,7 +20,7 @@ impl TickTimer {
         TickTimer { start, last: start, spent: Vec::new() }
     }
 
-    /// Counts the time since the last call for a component.
+    /// Adds the time since the last lap to the total of `component`.
     pub(crate) fn lap(&mut self, component: &'static str) {
         let now = Instant::now();
         let took = now.duration_since(self.last);
@@ -31,24 +31,24 @@ impl TickTimer {
         }
     }
 
-    /// Excludes the time since the last call, for work that is always slow and happens once.
+    /// Excludes the time since the last lap from the measurement. This is for one-time work that is always slow.
     pub(crate) fn skip(&mut self) {
         let now = Instant::now();
         self.start += now.duration_since(self.last);
         self.last = now;
     }
 
-    /// Returns how long the tick took, and logs it if that was long.
+    /// Returns the duration of the event loop's iteration, and logs a warning if it was slow.
     pub(crate) fn finish(self) -> Duration {
         let took = self.start.elapsed();
-        if let Some(complaint) = self.complaint(took) {
-            warn!("{complaint}");
+        if let Some(warning) = self.warning(took) {
+            warn!("{warning}");
         }
         took
     }
 
-    /// Names the component that most of a slow tick was spent in.
-    fn complaint(&self, took: Duration) -> Option<String> {
+    /// Returns a warning that names the component that took longest, or `None` if the iteration was not slow.
+    fn warning(&self, took: Duration) -> Option<String> {
         let (component, spent) = self.spent.iter().max_by_key(|(_, spent)| *spent)?;
         let (took_ms, spent_ms) = (took.as_millis(), spent.as_millis());
         (took >= SLOW).then(|| format!("slow tick: {took_ms} ms, of which {spent_ms} ms in {component}"))
@@ -66,9 +66,9 @@ mod tests {
         std::thread::sleep(Duration::from_millis(5));
         timer.lap("kernel");
         timer.lap("cluster");
-        assert_eq!(timer.complaint(Duration::from_millis(99)), None);
-        let complaint = timer.complaint(Duration::from_millis(100)).unwrap();
-        assert!(complaint.starts_with("slow tick: 100 ms, of which "), "{complaint}");
-        assert!(complaint.ends_with(" ms in kernel"), "{complaint}");
+        assert_eq!(timer.warning(Duration::from_millis(99)), None);
+        let warning = timer.warning(Duration::from_millis(100)).unwrap();
+        assert!(warning.starts_with("slow tick: 100 ms, of which "), "{warning}");
+        assert!(warning.ends_with(" ms in kernel"), "{warning}");
     }
 }

@@ -58,7 +58,7 @@ pub enum PortMappingError {
     Address(String),
     /// Two mappings match the same packets.
     #[error("runtimeConfig.portMappings: {0} is listed twice; remove one")]
-    Twice(HostPort),
+    Duplicate(HostPort),
 }
 
 /// Converts a runtime's port mappings to a sorted list of host ports.
@@ -76,7 +76,7 @@ pub fn host_ports(mappings: &[PortMapping]) -> Result<Vec<HostPort>, PortMapping
     for group in ports.chunk_by(|a, b| (a.protocol, a.port) == (b.protocol, b.port)) {
         for (at, port) in group.iter().enumerate() {
             if let Some(other) = group.iter().skip(at + 1).find(|other| other.overlaps(port)) {
-                return Err(PortMappingError::Twice(*other));
+                return Err(PortMappingError::Duplicate(*other));
             }
         }
     }

@@ -10,7 +10,7 @@ use tartan_objects::meta::nullable;
 use thiserror::Error;
 
 use crate::capability::{BandwidthEntry, PortMapping};
-pub use crate::prev::{Dns, Listed, PrevError, PrevResult};
+pub use crate::prev::{Dns, ListedInterface, PrevError, PrevResult};
 pub use crate::request::{Add, Added, AddedIp, AddedRoute, Check, Del, Gc, Interface};
 
 /// Maximum number of labels on a container.
@@ -28,13 +28,13 @@ pub enum Version {
     /// The oldest supported version. It has plugin chains.
     #[serde(rename = "0.3.1")]
     V0_3_1,
-    /// Adds CHECK, and passes the previous result to DEL.
+    /// Adds the CHECK command, and passes the previous result to the DEL command.
     #[serde(rename = "0.4.0")]
     V0_4_0,
     /// Removes the IP version field from the addresses in a result.
     #[serde(rename = "1.0.0")]
     V1_0_0,
-    /// Adds GC, STATUS and the MTU of interfaces.
+    /// Adds the GC and STATUS commands, and the MTU of interfaces.
     #[serde(rename = "1.1.0")]
     V1_1_0,
 }
@@ -71,13 +71,13 @@ pub struct NetConf {
     #[serde(rename = "type")]
     pub plugin: String,
     /// The agent's socket.
-    #[serde(default = "NetConf::usual_socket")]
+    #[serde(default = "NetConf::default_socket")]
     pub socket: String,
     /// The ClusterNetwork to attach to.
     #[serde(default = "NetConf::default_network")]
     pub network: NetworkName,
-    /// Makes STATUS succeed regardless of the agent's state. Kubernetes evicts the running pods of a node whose plugin
-    /// is not ready.
+    /// Makes the CNI STATUS command succeed regardless of the agent's state. Kubernetes evicts the running pods of a
+    /// node whose plugin is not ready.
     #[serde(default)]
     pub always_ready: bool,
     /// Extra arguments, as defined by the CNI conventions.
@@ -99,7 +99,7 @@ pub struct NetConf {
 
 impl NetConf {
     /// Returns the default path of the agent's socket.
-    pub fn usual_socket() -> String {
+    pub fn default_socket() -> String {
         crate::rpc::SOCKET.into()
     }
 
@@ -116,9 +116,9 @@ impl NetConf {
     pub fn ips(&self) -> Result<Vec<IpAddr>, IpsError> {
         let mut ips: BTreeMap<Family, IpAddr> = BTreeMap::new();
         for text in self.args.cni.ips.iter().chain(&self.runtime_config.ips) {
-            let ip = read_ip(text).ok_or_else(|| IpsError::Text(text.chars().take(64).collect()))?;
+            let ip = read_ip(text).ok_or_else(|| IpsError::Invalid(text.chars().take(64).collect()))?;
             match ips.insert(Family::of(ip), ip) {
-                Some(other) if other != ip => return Err(IpsError::Two(other, ip)),
+                Some(other) if other != ip => return Err(IpsError::SameFamily(other, ip)),
                 _ => {}
             }
         }
@@ -135,9 +135,9 @@ fn read_ip(text: &str) -> Option<IpAddr> {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum IpsError {
     #[error("ips: {0:?} is not an address; write it as in 10.244.0.9 or fd00::9")]
-    Text(String),
+    Invalid(String),
     #[error("ips: {0} and {1} are requested, but an interface has one address per IP family; remove one")]
-    Two(IpAddr, IpAddr),
+    SameFamily(IpAddr, IpAddr),
 }
 
 /// The `args` key of the network configuration.

@@ -47,7 +47,7 @@ pub enum OptionError {
     /// `extra-addresses` has too many entries.
     #[error("option {EXTRA_ADDRESSES} has more than {MAX_EXTRA_ADDRESSES} entries; combine them into ranges")]
     AddressCount,
-    /// Packets from an extra address would not be confined to the internal network.
+    /// The network is internal, and packets from an extra address would not be confined to it.
     #[error("option {EXTRA_ADDRESSES} is not supported in an internal network; remove it")]
     Internal,
     #[error("more than {MAX_LABELS} options set labels; remove some")]
@@ -59,8 +59,8 @@ pub enum OptionError {
 ///
 /// # Errors
 /// Fails if neither the name nor the ID contains a letter or digit.
-pub fn pod_named(name: &str, container: &ContainerId) -> Result<PodName, NameError> {
-    let name = name_of(name).or_else(|_| name_of(container.as_str()))?;
+pub fn pod_name_for(name: &str, container: &ContainerId) -> Result<PodName, NameError> {
+    let name = sanitize_name(name).or_else(|_| sanitize_name(container.as_str()))?;
     Ok(PodName { namespace: NAMESPACE.parse()?, name })
 }
 
@@ -68,7 +68,7 @@ pub fn pod_named(name: &str, container: &ContainerId) -> Result<PodName, NameErr
 ///
 /// # Errors
 /// Fails if the text contains no letter or digit.
-pub fn name_of(text: &str) -> Result<Name, NameError> {
+pub fn sanitize_name(text: &str) -> Result<Name, NameError> {
     text.parse().or_else(|_| {
         let fit = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
         let whole: String = text.chars().map(fit).collect();
@@ -81,7 +81,7 @@ pub fn name_of(text: &str) -> Result<Name, NameError> {
 /// Converts a container's aliases to at most [`MAX_NAMES`] valid names, without duplicates.
 pub fn valid_names<'a>(texts: impl IntoIterator<Item = &'a str>) -> Vec<Name> {
     let mut names = Vec::new();
-    for name in texts.into_iter().filter_map(|text| name_of(text).ok()) {
+    for name in texts.into_iter().filter_map(|text| sanitize_name(text).ok()) {
         if names.len() < MAX_NAMES && !names.contains(&name) {
             names.push(name);
         }
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     fn named(name: &str, container: &str) -> String {
-        pod_named(name, &container.parse().unwrap()).unwrap().to_string()
+        pod_name_for(name, &container.parse().unwrap()).unwrap().to_string()
     }
 
     #[test]

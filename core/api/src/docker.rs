@@ -38,7 +38,7 @@ const ID_DIGITS: usize = IfName::MAX - 2;
 const DYNAMIC_PORTS: [Port; 2] = [Port::new(20_000).unwrap(), Port::new(29_999).unwrap()];
 
 /// Returns the response to a method whose response never varies, or `None` for any other method.
-pub fn constant(method: &str) -> Option<Value> {
+pub fn fixed_response(method: &str) -> Option<Value> {
     Some(match method {
         "Plugin.Activate" => json!({"Implements": ["NetworkDriver", "IpamDriver"]}),
         "NetworkDriver.GetCapabilities" => json!({"Scope": "local", "ConnectivityScope": "global"}),
@@ -59,7 +59,7 @@ pub fn constant(method: &str) -> Option<Value> {
 
 /// An error response. The user who ran `docker` sees the text.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub enum Refusal {
+pub enum ErrorResponse {
     /// An error from the network driver.
     #[serde(rename = "Err")]
     Network(String),
@@ -68,10 +68,10 @@ pub enum Refusal {
     Ipam(String),
 }
 
-impl Refusal {
+impl ErrorResponse {
     /// Returns an error response in the format of the driver that `method` belongs to.
-    pub fn new(method: &str, text: String) -> Refusal {
-        if method.starts_with(IPAM_PREFIX) { Refusal::Ipam(text) } else { Refusal::Network(text) }
+    pub fn new(method: &str, text: String) -> ErrorResponse {
+        if method.starts_with(IPAM_PREFIX) { ErrorResponse::Ipam(text) } else { ErrorResponse::Network(text) }
     }
 }
 
@@ -100,18 +100,18 @@ pub struct RequestPool {
 /// The response to [`RequestPool`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct GivenPool {
+pub struct PoolResponse {
     #[serde(rename = "PoolID")]
     pool_id: Cidr,
     pool: Cidr,
     data: BTreeMap<&'static str, Cidr>,
 }
 
-impl GivenPool {
+impl PoolResponse {
     /// Returns a pool with a placeholder gateway, which stops dockerd from requesting a gateway address.
-    pub fn new(pool: Cidr) -> GivenPool {
+    pub fn new(pool: Cidr) -> PoolResponse {
         let data = BTreeMap::from([(GATEWAY, Cidr::everything(pool.family()))]);
-        GivenPool { pool_id: pool, pool, data }
+        PoolResponse { pool_id: pool, pool, data }
     }
 }
 
@@ -139,7 +139,7 @@ impl RequestAddress {
 /// The response to [`RequestAddress`]: the address and prefix length for the container's interface.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct GivenAddress {
+pub struct AddressResponse {
     pub address: InterfaceAddress,
 }
 
@@ -221,7 +221,7 @@ pub struct EndpointOptions {
 
 impl EndpointOptions {
     /// Returns the remaining options as strings. Users can only write strings; any other value is returned as `""`.
-    pub fn texts(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub fn string_options(&self) -> impl Iterator<Item = (&str, &str)> {
         self.others.iter().map(|(key, value)| (key.as_str(), value.as_str().unwrap_or_default()))
     }
 }
@@ -254,7 +254,7 @@ pub struct PortRange {
 
 impl PortRange {
     /// Returns true if the range has more than one port.
-    pub fn is_open(&self) -> bool {
+    pub fn has_several_ports(&self) -> bool {
         self.last > self.first.port
     }
 }
@@ -318,7 +318,7 @@ impl Join {
 /// The response to [`Join`]: the interface that dockerd must move into the container, and its gateways and routes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Joined {
+pub struct JoinResponse {
     interface_name: InterfaceNames,
     #[serde(skip_serializing_if = "Option::is_none")]
     gateway: Option<IpAddr>,
@@ -348,13 +348,13 @@ struct StaticRoute {
     next_hop: Option<IpAddr>,
 }
 
-impl Joined {
+impl JoinResponse {
     /// Returns the response for an interface with this name, these addresses and these routes.
     ///
     /// A default route is returned as `Gateway`, because dockerd moves the default route itself when networks are
     /// connected and disconnected. If there is no gateway, dockerd's gateway service is disabled. It would otherwise
     /// add a second interface that bypasses all policies.
-    pub fn new(interface: IfName, ips: &[AddedIp], routes: &[AddedRoute]) -> Joined {
+    pub fn new(interface: IfName, ips: &[AddedIp], routes: &[AddedRoute]) -> JoinResponse {
         let gateway = |family: Family| {
             let default = Cidr::everything(family);
             routes.iter().find(|route| route.dst == default).map(|route| route.gw)
@@ -373,7 +373,7 @@ impl Joined {
                 false => StaticRoute { destination: route.dst, route_type: 0, next_hop: Some(route.gw) },
             }
         });
-        Joined {
+        JoinResponse {
             interface_name: InterfaceNames { src_name: interface, dst_prefix: "eth" },
             gateway,
             gateway_ipv6,
@@ -439,12 +439,12 @@ mod tests {
 
     #[test]
     fn each_driver_has_its_own_error_key() {
-        let refusal = |method| serde_json::to_value(Refusal::new(method, "no".into())).unwrap();
+        let refusal = |method| serde_json::to_value(ErrorResponse::new(method, "no".into())).unwrap();
         assert_eq!(refusal("IpamDriver.RequestPool"), json!({"Error": "no"}));
         assert_eq!(refusal("NetworkDriver.Join"), json!({"Err": "no"}));
     }
 
-    /// The request has the format that Docker 20.10 sends.
+    /// The test's request has the format that Docker 20.10 sends.
     #[test]
     fn create_endpoint_is_parsed_with_its_options() {
         let text = r#"{"NetworkID": "001c7a", "EndpointID": "c92739",
@@ -460,7 +460,7 @@ mod tests {
         assert_eq!(endpoint.interface.address, "10.77.0.9/32".parse().ok());
         assert_eq!(endpoint.interface.address_ipv6, None);
         assert_eq!(endpoint.interface.mac_address, "02:42:aa:bb:cc:01".parse().ok());
-        assert!(endpoint.options.texts().any(|option| option == ("tartan.app", "web")));
+        assert!(endpoint.options.string_options().any(|option| option == ("tartan.app", "web")));
         let ranges: Vec<_> = endpoint.options.ports.iter().map(PortBinding::range).collect();
         let text = |range: PortRange| format!("{} to {} -> {}", range.first, range.last, range.first.to);
         let texts: Vec<_> = ranges.into_iter().map(|range| range.map(text)).collect();
@@ -472,7 +472,7 @@ mod tests {
         ];
         assert_eq!(texts.iter().map(Option::as_deref).collect::<Vec<_>>(), expected);
         let bare: CreateEndpoint = read(r#"{"EndpointID": "c92739", "Interface": null, "Options": null}"#);
-        assert_eq!(bare.options.texts().count() + bare.options.ports.len(), 0);
+        assert_eq!(bare.options.string_options().count() + bare.options.ports.len(), 0);
     }
 
     /// Returns the JSON response to `Join` for these (address, gateway) pairs and (destination, gateway) routes.
@@ -485,7 +485,7 @@ mod tests {
             |(dst, gw): &(&str, &str)| AddedRoute { dst: dst.parse().unwrap(), gw: gw.parse().unwrap() };
         let (ips, routes): (Vec<_>, Vec<_>) =
             (ips.iter().map(ip).collect(), routes.iter().map(route).collect());
-        serde_json::to_value(Joined::new("tdc92739f05e0d4".parse().unwrap(), &ips, &routes)).unwrap()
+        serde_json::to_value(JoinResponse::new("tdc92739f05e0d4".parse().unwrap(), &ips, &routes)).unwrap()
     }
 
     #[test]

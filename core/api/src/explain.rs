@@ -10,14 +10,14 @@ use tartan_model::{Family, Name, NodeName, Path, PodName};
 use thiserror::Error;
 
 use crate::route::RouteRow;
-use tartan_objects::call::HttpRequest;
+use tartan_objects::http::HttpRequest;
 use tartan_objects::meta::{Source, default_namespace};
 
 /// An invalid client or server argument.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum PartyError {
     #[error("{text:?} is not an IP address, a pod ([NAMESPACE/]POD) or a node (node:NAME)")]
-    Nobody { text: String },
+    Invalid { text: String },
     #[error("{text:?} is not a port: write 1 to 65535 after the colon")]
     Port { text: String },
 }
@@ -99,7 +99,7 @@ pub struct Explanation {
     /// The client's node, if the client is a pod or a node.
     #[serde(default)]
     pub client_node: Option<NodeName>,
-    /// A copy of `sealed`, under the name that table output uses.
+    /// True if the packets are encrypted: a copy of `sealed`, under the name that table output uses.
     #[serde(default)]
     pub encrypted: bool,
     /// The result of the test packet, if one was sent.
@@ -109,7 +109,7 @@ pub struct Explanation {
     /// its pods is denied.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allowed_backends: Option<u64>,
-    /// True if the queried node forwards the established connection through its flow cache.
+    /// True if the queried node forwards the established connection through its BPF flow cache.
     #[serde(default)]
     pub fast_path: bool,
 }
@@ -184,12 +184,12 @@ pub struct RuleName {
     /// because no rule matches.
     pub index: Option<usize>,
     /// The location of the object's definition, if it is known.
-    pub source: Option<Place>,
+    pub source: Option<SourceLocation>,
 }
 
 /// A location in a file.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Place {
+pub struct SourceLocation {
     /// The file's path, as the user gave it.
     pub file: String,
     /// The line on which the object begins, counted from 1.
@@ -212,9 +212,9 @@ pub struct Step {
     pub mismatch: Option<String>,
 }
 
-impl From<&Source> for Place {
-    fn from(source: &Source) -> Place {
-        Place { file: source.file.clone(), line: source.line }
+impl From<&Source> for SourceLocation {
+    fn from(source: &Source) -> SourceLocation {
+        SourceLocation { file: source.file.clone(), line: source.line }
     }
 }
 
@@ -224,7 +224,7 @@ impl FromStr for Party {
         if let Ok(address) = text.parse() {
             return Ok(Party::Address(address));
         }
-        let invalid = || PartyError::Nobody { text: text.chars().take(80).collect() };
+        let invalid = || PartyError::Invalid { text: text.chars().take(80).collect() };
         if let Some(node) = text.strip_prefix("node:") {
             return node.parse().map(Party::Node).map_err(|_| invalid());
         }

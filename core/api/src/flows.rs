@@ -13,8 +13,7 @@ use crate::explain::{RuleName, Side, Verdict};
 /// Maximum number of records in one node's answer.
 pub const MAX_RECORDS: usize = 50_000;
 
-/// A filter for a node's flow log. The period applies to both records and sums. The other conditions only apply to
-/// records.
+/// A filter for a node's flow log. All conditions apply to connection records, but only the period applies to totals.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FlowQuery {
@@ -45,7 +44,7 @@ impl FlowQuery {
     }
 }
 
-/// One node's answer to a [`FlowQuery`]. Records and sums refer to parties and decisions by their index.
+/// One node's answer to a [`FlowQuery`]. Its entries refer to clients, servers and policy decisions by their index.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FlowReport {
     /// The node that answers.
@@ -78,7 +77,7 @@ pub struct Coverage {
     pub now: u64,
     /// The time from which the log has a record of each connection.
     pub records_since: u64,
-    /// The time from which the sums include each connection.
+    /// The time from which the totals per workload pair include each connection.
     pub sums_since: u64,
     /// The number of conntrack events lost in the period, plus packets whose bytes the flow cache could not count.
     pub lost_events: u64,
@@ -247,7 +246,7 @@ pub struct Sum {
     pub crossing: Crossing,
     /// True if the servers have replied.
     pub is_answered: bool,
-    /// The addresses of the latest connection. All connections in the sum have the same protocol and port.
+    /// The addresses of the latest connection. All connections counted here have the same protocol and port.
     pub latest: ConnectionKey,
     /// A sample of the addresses of the end that is not a pod.
     pub addresses: BTreeSet<IpAddr>,

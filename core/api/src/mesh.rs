@@ -60,7 +60,7 @@ pub struct MeshMemberRow {
     pub since: String,
     /// The node's share of the pod address ranges, which are divided into 4,096 parts.
     pub owned: u16,
-    /// The number of owned parts that the node's pods use.
+    /// The number of the node's parts of the pod address ranges (see `owned`) that its pods use.
     pub in_use: u16,
     /// The public address of the NAT router, if the node is behind one that blocks incoming connections.
     #[serde(default, skip_serializing_if = "Option::is_none")]

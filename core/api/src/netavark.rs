@@ -16,7 +16,7 @@ use tartan_objects::meta::nullable;
 use thiserror::Error;
 
 use crate::cni::{Add, Added};
-use crate::container::{InterfaceOptions, OptionError, pod_named, valid_names};
+use crate::container::{InterfaceOptions, OptionError, pod_name_for, valid_names};
 use crate::rpc::SOCKET;
 
 /// The driver's name in podman, which is also the plugin's file name.
@@ -40,9 +40,9 @@ pub enum PodmanError {
     /// The name of the ClusterNetwork is invalid.
     #[error("--opt network: {0}")]
     Network(NameError),
-    /// The flag sets something that only the ClusterNetwork may define.
+    /// A podman flag sets something that only the ClusterNetwork may define.
     #[error("{flag} is not supported: {advice}")]
-    NotServed {
+    Unsupported {
         /// The flag that the user passed to podman.
         flag: &'static str,
         /// The explanation or alternative to show to the user.
@@ -157,7 +157,7 @@ impl Network {
             (!self.routes.is_empty(), "--route", "containers reach everything that their node reaches"),
         ];
         match refused.into_iter().find(|(is_set, ..)| *is_set) {
-            Some((_, flag, advice)) => Err(PodmanError::NotServed { flag, advice }),
+            Some((_, flag, advice)) => Err(PodmanError::Unsupported { flag, advice }),
             None => Ok(()),
         }
     }
@@ -168,11 +168,11 @@ impl Network {
 ///
 /// # Errors
 /// Fails if an option is invalid, or sets something that only the ClusterNetwork may define.
-pub fn created(network: &Network, mut written: Map<String, Value>) -> Result<Value, PodmanError> {
+pub fn complete_network(network: &Network, mut written: Map<String, Value>) -> Result<Value, PodmanError> {
     network.check()?;
     if network.internal && network.cluster_network()?.as_str() == "default" {
         let advice = "the network would be reachable from the network tartan; create a separate one: tartan network create NAME";
-        return Err(PodmanError::NotServed { flag: "--internal without --opt network=NAME", advice });
+        return Err(PodmanError::Unsupported { flag: "--internal without --opt network=NAME", advice });
     }
     let mut options = network.options.clone();
     options.insert("network".into(), network.cluster_network()?.into());
@@ -202,7 +202,7 @@ impl Attachment {
         AttachmentKey { container: self.container_id.clone(), interface }
     }
 
-    /// Builds the ADD request for the agent. `netns` is the path of the container's network namespace.
+    /// Builds the CNI ADD request for the agent. `netns` is the path of the container's network namespace.
     ///
     /// # Errors
     /// Fails if the MAC address, an option, a name or a port mapping is invalid.
@@ -216,12 +216,12 @@ impl Attachment {
         let InterfaceOptions { labels, extra_addresses } = InterfaceOptions::parse(options, is_internal)?;
         Ok(Add {
             key: self.key(),
-            pod: pod_named(&self.container_name, &self.container_id)?,
+            pod: pod_name_for(&self.container_name, &self.container_id)?,
             network: self.network.cluster_network()?,
             netns: netns.into(),
             labels,
             // Keep the container out of every CNI network list. A CNI runtime does not know podman's containers, so its
-            // GC would remove them.
+            // garbage collection would remove them.
             list: None,
             ips: static_ips.clone(),
             mac: *static_mac,
@@ -358,7 +358,7 @@ mod tests {
     fn create(network: Value) -> Result<Value, String> {
         let Value::Object(written) = network.clone() else { panic!("{network}") };
         let network: Network = serde_json::from_value(network).unwrap();
-        created(&network, written).map_err(|error| error.to_string())
+        complete_network(&network, written).map_err(|error| error.to_string())
     }
 
     #[test]

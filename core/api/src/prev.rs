@@ -39,7 +39,7 @@ pub struct Dns {
 /// The configuration that a CNI result lists for one interface.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Listed {
+pub struct ListedInterface {
     pub mac: Option<Mac>,
     /// The MTU in bytes. Results include it since CNI 1.1.0.
     pub mtu: Option<Mtu>,
@@ -114,14 +114,14 @@ impl PrevResult {
     ///
     /// # Errors
     /// Fails if the interface is not listed, or if an entry is malformed.
-    pub fn listed(&self, name: &IfName, sandbox: &str) -> Result<Listed, PrevError> {
+    pub fn listed(&self, name: &IfName, sandbox: &str) -> Result<ListedInterface, PrevError> {
         let position = self.position(name, sandbox).ok_or_else(|| PrevError::Missing(name.clone()))?;
         let interface = self.interfaces.iter().flatten().nth(position);
         let hardware = interface.map(|value| read::<Hardware>("interfaces", position, value)).transpose()?;
         let ips = read_all::<Ip>("ips", &self.ips)?;
         let routes = read_all::<Route>("routes", &self.routes)?;
         let ours = |ip: &Ip| ip.interface == Some(position);
-        Ok(Listed {
+        Ok(ListedInterface {
             mac: hardware.as_ref().and_then(|hardware| hardware.mac.parse().ok()),
             mtu: hardware.and_then(|hardware| hardware.mtu),
             addresses: ips.into_iter().filter(ours).map(|ip| ip.address).collect(),

@@ -10,7 +10,7 @@ use tartan_model::{
     NetworkName, PodName,
 };
 
-use crate::prev::Listed;
+use crate::prev::ListedInterface;
 
 /// A CNI ADD request. The file descriptor of the network namespace is sent with it over the socket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,8 +51,8 @@ pub struct Add {
 #[serde(deny_unknown_fields)]
 pub struct Check {
     pub key: AttachmentKey,
-    /// The expected configuration of the interface, from the result of the ADD.
-    pub listed: Listed,
+    /// The expected configuration of the interface, from the result of CNI ADD.
+    pub listed: ListedInterface,
 }
 
 /// A CNI GC request, which removes a network's stale interfaces.
@@ -72,7 +72,7 @@ pub struct Del {
     pub key: AttachmentKey,
 }
 
-/// The agent's response to an ADD. The plugin converts it to a result in the runtime's CNI version.
+/// The agent's response to a CNI ADD. The plugin converts it to a result in the runtime's CNI version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Added {
     /// The host side of the veth pair.
@@ -90,21 +90,21 @@ pub struct Added {
     pub name_servers: Vec<IpAddr>,
 }
 
-/// An interface in the result of an ADD.
+/// An interface in the result of a CNI ADD.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Interface {
     pub name: IfName,
     pub mac: Mac,
 }
 
-/// An address in the result of an ADD.
+/// An address in the result of a CNI ADD.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddedIp {
     pub address: InterfaceAddress,
     pub gateway: IpAddr,
 }
 
-/// A route in the result of an ADD.
+/// A route in the result of a CNI ADD.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddedRoute {
     pub dst: Cidr,

@@ -26,7 +26,7 @@ pub enum Request {
     Check(Check),
     /// CNI GC. Returns null.
     Gc(Gc),
-    /// CNI STATUS: checks that an ADD to this network could succeed now. Returns null.
+    /// CNI STATUS: checks that adding a pod to this network could succeed now. Returns null.
     Ready { network: NetworkName },
     /// Returns [`crate::verb::Status`].
     Status,
@@ -70,7 +70,7 @@ pub enum Request {
         /// The objects to check. They are not written to the store.
         objects: Vec<Object>,
     },
-    /// Finds this node's established connections that staged policies would cut. Returns a list of
+    /// Finds this node's established connections that staged (not yet enforced) policies would cut. Returns a list of
     /// [`crate::verb::EndingConnection`].
     Staged,
     /// Returns a list of [`crate::verb::IpamRow`].
@@ -98,7 +98,8 @@ pub enum Request {
         /// [`FailureCode::TryAgain`] and restarts.
         leave_mine: bool,
     },
-    /// Removes a node from the mesh, so that other nodes can use its address blocks. Returns [`crate::verb::Left`].
+    /// Removes a node from the mesh, so that other nodes can use its address blocks. Returns
+    /// [`crate::verb::LeaveResult`].
     MeshForget {
         /// The node's name or ID.
         node: String,
@@ -109,7 +110,7 @@ pub enum Request {
     Macs,
     /// Predicts the effect of applying these objects, without applying them. Returns [`crate::verb::Plan`].
     Plan { objects: Vec<Object> },
-    /// Computes only the `outages` of [`Request::Plan`], which is much faster. Returns a list of
+    /// Like [`Request::Plan`], but predicts only traffic outages, which is much faster. Returns a list of
     /// [`crate::verb::ConditionRow`].
     Outages { objects: Vec<Object> },
     /// Writes objects to the store. Returns a list of [`crate::verb::Applied`].
@@ -131,7 +132,7 @@ pub enum Request {
         name: String,
     },
     /// Removes a node from the cluster, releasing its address blocks, its store entry and its name. Returns
-    /// [`crate::verb::Left`].
+    /// [`crate::verb::LeaveResult`].
     Leave(Leave),
     /// Stops the agent from creating Docker networks until it restarts. Returns null once no creation is in progress.
     StopMakingNetworks,

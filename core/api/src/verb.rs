@@ -32,11 +32,11 @@ pub struct Status {
     /// Problems that do not make this node unhealthy, such as a peer that does not answer.
     #[serde(default)]
     pub warnings: Vec<String>,
-    /// The entries of `reasons` and `warnings`, each with a stable code.
+    /// The node's problems (the entries of `reasons` and `warnings`), each with a stable code.
     #[serde(default)]
     pub conditions: Vec<ConditionRow>,
     pub store: StoreStatus,
-    /// The fabrics (`overlay` or `bgp`) of the node's networks, separated by commas, or `none` if it has no network.
+    /// The comma-separated routing modes (`overlay` or `bgp`) of the node's networks, or `none` if it has none.
     pub fabric: String,
     /// The interface that connects this node to the other nodes.
     pub uplink: Option<UplinkStatus>,
@@ -46,7 +46,7 @@ pub struct Status {
     /// The mechanism that stops pods from spoofing addresses.
     #[serde(default)]
     pub guards: Guards,
-    /// The value of `guards` as table output shows it: `bpf` or `nftables`.
+    /// The anti-spoofing mechanism (`guards`) as table output shows it: `bpf` or `nftables`.
     #[serde(default)]
     pub guarded_by: String,
     /// The state of the flow cache. Older agents do not report it.
@@ -109,9 +109,9 @@ pub struct ConditionRow {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Guards {
-    /// BPF programs.
+    /// BPF programs drop pods' spoofed packets.
     Programs,
-    /// nftables rules.
+    /// nftables rules drop pods' spoofed packets.
     #[default]
     Rules,
 }
@@ -187,7 +187,7 @@ pub struct NodeRow {
     /// The node's labels, which BGPPeer selectors match.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    /// The newest generation of object kinds that the node's agent understands.
+    /// The newest version of the list of object kinds that the node's agent understands.
     #[serde(default)]
     pub knows: u32,
     /// False if `alive` is unknown, because the store is unreachable.
@@ -236,10 +236,10 @@ pub struct PeerRow {
     pub since: Option<String>,
     /// The better paths that cannot be used, each with the reason. If there is no path, this explains why.
     pub blocked: Vec<RejectedPathRow>,
-    /// A copy of `blocked`, under the name that table output uses.
+    /// The better paths that cannot be used: a copy of `blocked`, under the name that table output uses.
     #[serde(default)]
     pub rejected_paths: Vec<RejectedPathRow>,
-    /// A copy of `sealed`, under the name that table output uses.
+    /// True if traffic is encrypted: a copy of `sealed`, under the name that table output uses.
     #[serde(default)]
     pub encrypted: bool,
     /// True if `health` is `works`, which table output shows as "reachable".
@@ -379,9 +379,9 @@ pub struct DeniedRow {
     /// the interface of the pod that the policy selects or, if that pod is on another node, of the pod at the other
     /// end.
     pub link: Option<IfName>,
-    /// The reason. Guards report `mac`, `ipv4`, `ipv6`, `arp`, `nd`, `ra`, `redirect`, `dhcp`, `tunnel`, `control` or
-    /// `other`, and policies report `policy`. Proxies also report `certificate`, if the client presented the
-    /// certificate of another service account.
+    /// Why the packets were dropped. Anti-spoofing checks report `mac`, `ipv4`, `ipv6`, `arp`, `nd`, `ra`, `redirect`,
+    /// `dhcp`, `tunnel`, `control` or `other`, and policies report `policy`. Proxies also report `certificate`, if the
+    /// client presented the certificate of another service account.
     pub reason: String,
     /// The number of denied packets. Policy denials are undercounted at high rates: after a burst of 100, the kernel
     /// logs at most 100 packets per second in each direction, for all connections together.
@@ -450,7 +450,7 @@ pub struct IpamRow {
 /// The output of `tartan plan`: the predicted effect on this node's kernel and on connections.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
-    /// The kernel changes in order, each formatted as `+ row`, `~ row -> row` or `- row`.
+    /// The kernel changes in order, each formatted as `+ OBJECT`, `~ OLD -> NEW` or `- OBJECT`.
     pub steps: Vec<String>,
     /// The changes that cannot be made, each with the reason.
     pub notes: Vec<String>,
@@ -473,11 +473,11 @@ pub struct Plan {
 
 /// The output of `tartan node leave`: the resources that the node released.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Left {
+pub struct LeaveResult {
     /// The node's name, or its ID if the store has no name for it.
     pub node: String,
     /// The address blocks that were released.
-    pub blocks: Vec<LeftBlock>,
+    pub blocks: Vec<ReleasedBlock>,
     /// The pods whose interfaces were removed.
     pub pods: Vec<PodName>,
     /// The reason why the store was not updated. Only set if the user allowed leaving without the store.
@@ -489,7 +489,7 @@ pub struct Left {
 
 /// An address block that a node released.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct LeftBlock {
+pub struct ReleasedBlock {
     pub network: NetworkName,
     pub block: Cidr,
 }
@@ -550,7 +550,7 @@ pub struct Setting {
 pub struct Uninstalled {
     pub removed: Vec<String>,
     /// The address blocks that were released.
-    pub blocks: Vec<LeftBlock>,
+    pub blocks: Vec<ReleasedBlock>,
     /// The sysctls that were restored to their original values.
     pub restored: Vec<Setting>,
     /// The items that were kept, each with the reason.

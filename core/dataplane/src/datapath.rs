@@ -1,25 +1,24 @@
-//! What a datapath of the kernel module `openvswitch` has to do for a segment over all nodes.
+//! The desired state of the Open vSwitch kernel datapath that carries a layer 2 segment between nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use tartan_model::{IfName, Mac, Mtu, Vni};
 
-/// A datapath behind a port of the segment's bridge, and where it sends which frames.
+/// The configuration and forwarding table of an Open vSwitch datapath that is attached to the segment's bridge.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DatapathSetup {
     /// The end of a veth pair that is a port of the bridge; the other end is a port of the datapath.
     pub link: IfName,
-    /// VXLAN's identifier.
     pub vni: Vni,
-    /// VXLAN's UDP port.
+    /// The UDP port for VXLAN.
     pub port: u16,
-    /// The MAC address of the link.
+    /// The MAC address of `link`.
     pub mac: Mac,
-    /// The MTU of the link.
+    /// The MTU of `link`.
     pub mtu: Mtu,
     /// The MAC addresses on other nodes, each with the underlay address of its node.
-    pub stations: BTreeMap<Mac, IpAddr>,
-    /// The nodes that get a copy of each frame for many, by their underlay addresses.
-    pub floods: BTreeSet<IpAddr>,
+    pub remote_macs: BTreeMap<Mac, IpAddr>,
+    /// The underlay addresses of the nodes that receive a copy of each broadcast or multicast frame.
+    pub flood_targets: BTreeSet<IpAddr>,
 }

@@ -1,39 +1,37 @@
-//! What policies refused or were asked to tell of, as the kernel's packet log tells it, and the connections that live.
+//! Types for denied or logged packets from the kernel's packet log, and for established connections.
 
 use std::net::{IpAddr, SocketAddr};
 
 use crate::policy::Direction;
 
-/// A packet that was refused, or that a rule logs.
+/// A packet that a policy denied or logged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Denial {
-    /// Whose policies refused or logged it: of the client for egress, of the server for ingress.
+    /// Egress if the client's policies denied or logged the packet, ingress if the server's policies did.
     pub direction: Direction,
-    /// A rule only logs it: whether it passed is not said.
+    /// True if a log rule reported the packet. The packet may then have been either allowed or denied.
     pub is_logged: bool,
-    /// Its source.
     pub source: IpAddr,
-    /// Its destination, behind what was translated before it was judged.
+    /// The destination address, after any NAT that was applied before policy evaluation.
     pub destination: IpAddr,
-    /// The protocol above IP (IANA).
+    /// The IANA protocol number, such as 6 for TCP.
     pub protocol: u8,
-    /// The port that it comes from, where its protocol has ports.
+    /// `None` if the protocol has no ports.
     pub source_port: Option<u16>,
-    /// The port that it goes to.
     pub destination_port: Option<u16>,
     /// The type of an ICMP or ICMPv6 message.
     pub icmp_type: Option<u8>,
-    /// Its length in bytes by its IP header, 0 where that does not tell.
+    /// The packet's length in bytes according to its IP header, or 0 if the header does not give it.
     pub length: u32,
 }
 
-/// A connection that both ends use.
+/// An established connection: both ends have sent packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Connection {
-    /// The protocol above IP (IANA).
+    /// The IANA protocol number, such as 6 for TCP.
     pub protocol: u8,
-    /// Who opened it.
+    /// The end that opened the connection.
     pub client: SocketAddr,
-    /// Who answers, behind all translation.
+    /// The end that replies. This is its real address, after all NAT.
     pub server: SocketAddr,
 }

@@ -4,21 +4,21 @@ use std::collections::BTreeSet;
 
 use tartan_model::IfName;
 
-/// The desired state of a node's fast path. A flow is cached only between two of these links.
+/// The desired state of a node's BPF flow cache. A flow is cached only between two of these links.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FastPathSetup {
-    /// The host ends of pods' links.
+    /// The host-side interfaces of the pods' veth pairs.
     pub pods: BTreeSet<IfName>,
     /// The VXLAN devices.
     pub tunnels: BTreeSet<IfName>,
-    /// The link to the other nodes.
+    /// The interface through which this node reaches the other nodes.
     pub uplink: Option<IfName>,
-    /// Other links that lead to BGP routers.
+    /// Additional interfaces through which this node reaches BGP routers.
     pub router_links: BTreeSet<IfName>,
     /// True if the cache may encapsulate VXLAN packets. False while the underlay drops packets without a UDP checksum.
     pub encapsulates: bool,
     /// True if the cache may decapsulate VXLAN packets at the uplink. False if any network is encrypted.
     pub decapsulates: bool,
-    /// True if the flow log needs the bytes of each connection.
+    /// True if the flow log needs a byte count for each connection.
     pub counts_bytes: bool,
 }

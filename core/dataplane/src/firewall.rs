@@ -1,8 +1,8 @@
-//! Other people's rules for what is forwarded: whether they let pods' packets pass. Nothing of them is touched; one
-//! table cannot let pass what another drops.
+//! Detects forwarding rules of other programs that drop pod traffic. This analysis changes no rules. Tartan's own
+//! tables cannot override such rules, because a drop in any table is final.
 //!
-//! Rules are not understood in whole. What is told is only what is certain to be dropped as far as a new connection is
-//! looked at by its addresses and interfaces, and not accepted by any rule that may be about these.
+//! Only the addresses and interfaces of a new connection are evaluated. A chain is reported only if it is certain to
+//! drop the connection, and no rule that probably matches these addresses or interfaces accepts it first.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,85 +11,81 @@ use std::ops::RangeInclusive;
 
 use tartan_model::{Cidr, Family};
 
-/// How deep chains jump to chains (NFT_JUMP_STACK_SIZE).
-pub(crate) const DEEPEST: usize = 16;
-/// What the names of our links begin with.
-const OURS: [&[u8]; 2] = [crate::chain::PODS, crate::chain::DEVICES];
+/// The maximum depth of nested jumps between chains (the kernel's `NFT_JUMP_STACK_SIZE`).
+pub(crate) const MAX_JUMP_DEPTH: usize = 16;
+/// The name prefixes of Tartan's network interfaces.
+const LINK_PREFIXES: [&[u8]; 2] = [crate::nftables::PODS, crate::nftables::DEVICES];
 
-/// A chain of somebody else's.
+/// A firewall chain that belongs to another program.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ForeignChain {
-    /// The table's family as `nft` writes it.
+    /// The table's address family in `nft` syntax, such as `ip` or `inet`.
     pub family: &'static str,
-    /// The table.
     pub table: String,
-    /// Its name.
     pub name: String,
-    /// For a chain that forwarded packets enter by themselves, whether what passes its rules is dropped.
-    pub entry: Option<bool>,
-    /// Its rules.
+    /// For a base chain on the forward hook, whether its default policy is drop. `None` for all other chains.
+    pub drops_by_default: Option<bool>,
     pub rules: Vec<ForeignRule>,
 }
 
-/// A rule of somebody else's, as far as it is understood.
+/// Another program's firewall rule, reduced to the parts that Tartan can parse.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ForeignRule {
-    /// What has to hold.
+    /// The conditions that a packet must all match.
     pub tests: Vec<Test>,
-    /// What becomes of the packet then.
+    /// The action for a matching packet.
     pub verdict: Option<Verdict>,
 }
 
-/// Something that has to hold for a rule.
+/// A match condition of a firewall rule. In variants with a `bool`, `false` negates the condition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Test {
-    /// The source is in a range, or not.
+    /// The source address is in this range.
     Source(Cidr, bool),
-    /// The destination is in a range, or not.
+    /// The destination address is in this range.
     Destination(Cidr, bool),
-    /// The interface that it came in by begins with this, or not.
+    /// The name of the input interface starts with this prefix.
     Iifname(Vec<u8>, bool),
-    /// The interface that it goes out by begins with this, or not.
+    /// The name of the output interface starts with this prefix.
     Oifname(Vec<u8>, bool),
-    /// It is of a family.
+    /// The packet has this address family.
     Family(Family),
-    /// It has this transport protocol.
+    /// The packet has this IP protocol number.
     Protocol(u8),
-    /// Its destination port is in one of these ranges.
+    /// The destination port is in one of these ranges.
     DestinationPorts(Vec<RangeInclusive<u16>>),
-    /// Its destination is an address of this node.
+    /// The destination is an address of this node.
     ToThisHost,
-    /// Addresses or interfaces are in a set, of which the elements are not looked at.
-    Among,
-    /// Anything else.
+    /// An address or interface is looked up in a set. Tartan does not read the set's elements.
+    InSet,
+    /// A condition that Tartan cannot parse.
     Unknown,
 }
 
 /// What a rule does with a packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
-    /// The table lets it pass.
+    /// Accepts the packet. Other tables can still drop it.
     Accept,
-    /// It is gone.
     Drop,
-    /// Another chain, and on behind it.
+    /// Evaluates the named chain, then continues with the next rule.
     Jump(String),
-    /// Another chain.
+    /// Continues in the named chain, without returning to this one.
     Goto(String),
-    /// Back to where it was jumped from.
+    /// Returns to the calling chain.
     Return,
-    /// Its destination is translated, to this address if the rule names one.
+    /// Applies destination NAT. Contains the new address if the rule specifies one.
     Translate(Option<IpAddr>),
 }
 
-/// A chain that drops what pods send.
+/// Another program's chain that drops traffic from pods.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Obstacle {
     family: &'static str,
     table: String,
     chain: String,
     range: Cidr,
-    /// Also between pods, not only on the way out.
+    /// True if the chain drops pod-to-pod traffic, false if it only drops traffic to external hosts.
     between_pods: bool,
 }
 
@@ -100,21 +96,22 @@ impl Obstacle {
     }
 }
 
-/// The chains that drop what pods of these ranges send each other, or to somebody outside.
+/// Returns the chains that drop traffic from pods in `ranges` to other pods or to external hosts.
 pub fn obstacles(chains: &[ForeignChain], ranges: &[Cidr]) -> Vec<Obstacle> {
-    let entries = || chains.iter().filter(|chain| chain.entry.is_some());
+    let entries = || chains.iter().filter(|chain| chain.drops_by_default.is_some());
     let by_name = chains.iter().map(|chain| ((chain.family, &*chain.table, &*chain.name), chain)).collect();
     let found =
         ranges.iter().flat_map(|range| entries().filter_map(|chain| obstacle(&by_name, chain, *range)));
     found.collect()
 }
 
-/// A firewall that lets pod traffic pass only because of a chain of the previous network. A reboot removes that chain.
+/// A firewall that accepts pod traffic only because of a chain left by the previous network plugin. A reboot removes
+/// that chain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeftoverPass {
-    /// The name of the previous network's chain.
+    /// The name of the chain that the previous network plugin left behind.
     pub chain: String,
-    /// The effect without that chain.
+    /// The chain that would drop pod traffic if the leftover chain were removed.
     pub obstacle: Obstacle,
 }
 
@@ -154,136 +151,136 @@ impl fmt::Display for LeftoverPass {
     }
 }
 
-/// Chains by family, table and name: there may be tens of thousands, which jump to each other.
+/// Chains indexed by family, table and name. A host can have tens of thousands, so jump targets need a fast lookup.
 type Chains<'a> = BTreeMap<(&'static str, &'a str, &'a str), &'a ForeignChain>;
 
 fn obstacle(chains: &Chains<'_>, entry: &ForeignChain, range: Cidr) -> Option<Obstacle> {
-    let sees = match range.family() {
+    let handles_family = match range.family() {
         Family::Ipv4 => entry.family != "ip6",
         Family::Ipv6 => entry.family != "ip",
     };
     let drops = |to_pod| {
         let packet = Packet { range, to_pod };
-        let fate = packet.walk(chains, entry, DEEPEST);
-        fate == Fate::Dropped || fate == Fate::Through && entry.entry == Some(true)
+        let outcome = packet.walk(chains, entry, MAX_JUMP_DEPTH);
+        outcome == Outcome::Dropped || outcome == Outcome::Continue && entry.drops_by_default == Some(true)
     };
-    let between_pods = sees && drops(true);
-    (between_pods || sees && drops(false)).then(|| Obstacle {
+    let between_pods = handles_family && drops(true);
+    (between_pods || handles_family && drops(false)).then(|| Obstacle {
         family: entry.family,
-        table: way_in(chains, entry).table.clone(),
-        chain: way_in(chains, entry).name.clone(),
+        table: chain_for_user_rules(chains, entry).table.clone(),
+        chain: chain_for_user_rules(chains, entry).name.clone(),
         range,
         between_pods,
     })
 }
 
-/// Where people may put rules of their own: docker keeps a chain for that.
-fn way_in<'a>(chains: &Chains<'a>, entry: &'a ForeignChain) -> &'a ForeignChain {
-    beside(chains, entry, "DOCKER-USER").unwrap_or(entry)
+/// Returns the chain to which the user should add rules: `DOCKER-USER` if the table has it, otherwise `entry`.
+fn chain_for_user_rules<'a>(chains: &Chains<'a>, entry: &'a ForeignChain) -> &'a ForeignChain {
+    sibling_chain(chains, entry, "DOCKER-USER").unwrap_or(entry)
 }
 
-/// The chain of a name in the same table.
-fn beside<'a>(chains: &Chains<'a>, chain: &ForeignChain, name: &str) -> Option<&'a ForeignChain> {
+/// Returns the chain called `name` in the same table as `chain`.
+fn sibling_chain<'a>(chains: &Chains<'a>, chain: &ForeignChain, name: &str) -> Option<&'a ForeignChain> {
     chains.get(&(chain.family, chain.table.as_str(), name)).copied()
 }
 
-/// The first of a new connection that a pod opens.
+/// The first packet of a connection that a pod opens.
 struct Packet {
     range: Cidr,
-    /// To another pod; else to somebody outside.
+    /// True if the destination is another pod, false if it is an external host.
     to_pod: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum Outcome {
     Accepted,
     Dropped,
-    Through,
+    Continue,
 }
 
-/// How certain something is.
+/// Whether a condition matches the packet, ordered by increasing certainty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Holds {
+enum Match {
     No,
     Unknown,
-    /// It may well be meant for us.
+    /// The condition cannot be fully evaluated, but may be intended to match pod traffic.
     Likely,
     Yes,
 }
 
 impl Packet {
-    fn walk(&self, chains: &Chains<'_>, chain: &ForeignChain, depth: usize) -> Fate {
+    fn walk(&self, chains: &Chains<'_>, chain: &ForeignChain, depth: usize) -> Outcome {
         for rule in &chain.rules {
-            let holds = rule.tests.iter().map(|test| self.holds(test)).min().unwrap_or(Holds::Yes);
+            let holds = rule.tests.iter().map(|test| self.holds(test)).min().unwrap_or(Match::Yes);
             let into = |name: &String| {
-                beside(chains, chain, name)
+                sibling_chain(chains, chain, name)
                     .filter(|_| depth > 0)
-                    .map_or(Fate::Through, |to| self.walk(chains, to, depth - 1))
+                    .map_or(Outcome::Continue, |to| self.walk(chains, to, depth - 1))
             };
-            let fate = match (&rule.verdict, holds) {
-                (Some(Verdict::Accept), Holds::Yes | Holds::Likely) => Fate::Accepted,
-                (Some(Verdict::Drop), Holds::Yes) => Fate::Dropped,
-                (Some(Verdict::Return), Holds::Yes) => return Fate::Through,
-                (Some(Verdict::Goto(name)), Holds::Yes) => return into(name),
-                (Some(Verdict::Jump(name)), Holds::Yes) => into(name),
-                // Whether it drops is not certain then.
-                (Some(Verdict::Jump(name) | Verdict::Goto(name)), Holds::Likely) => match into(name) {
-                    Fate::Accepted => Fate::Accepted,
-                    Fate::Dropped | Fate::Through => Fate::Through,
+            let outcome = match (&rule.verdict, holds) {
+                (Some(Verdict::Accept), Match::Yes | Match::Likely) => Outcome::Accepted,
+                (Some(Verdict::Drop), Match::Yes) => Outcome::Dropped,
+                (Some(Verdict::Return), Match::Yes) => return Outcome::Continue,
+                (Some(Verdict::Goto(name)), Match::Yes) => return into(name),
+                (Some(Verdict::Jump(name)), Match::Yes) => into(name),
+                // The jump may not be taken, so a drop in the target chain is not certain and is ignored.
+                (Some(Verdict::Jump(name) | Verdict::Goto(name)), Match::Likely) => match into(name) {
+                    Outcome::Accepted => Outcome::Accepted,
+                    Outcome::Dropped | Outcome::Continue => Outcome::Continue,
                 },
-                _ => Fate::Through,
+                _ => Outcome::Continue,
             };
-            if fate != Fate::Through {
-                return fate;
+            if outcome != Outcome::Continue {
+                return outcome;
             }
         }
-        Fate::Through
+        Outcome::Continue
     }
 
-    fn holds(&self, test: &Test) -> Holds {
+    fn holds(&self, test: &Test) -> Match {
         match test {
-            Test::Source(range, wanted) => turned(self.within(range), *wanted),
-            Test::Destination(range, wanted) if self.to_pod => turned(self.within(range), *wanted),
+            Test::Source(range, wanted) => negate_unless(self.within(range), *wanted),
+            Test::Destination(range, wanted) if self.to_pod => negate_unless(self.within(range), *wanted),
             Test::Destination(range, true) if range.length() == 0 => self.of(range.family()),
-            Test::Destination(..) => Holds::Unknown,
-            Test::Iifname(name, wanted) => turned(is_ours(name), *wanted),
-            Test::Oifname(name, wanted) if self.to_pod => turned(is_ours(name), *wanted),
-            // Whatever it goes out by.
-            Test::Oifname(name, true) if is_ours(name) == Holds::Yes => Holds::No,
-            Test::Oifname(..) | Test::Among => Holds::Likely,
+            Test::Destination(..) => Match::Unknown,
+            Test::Iifname(name, wanted) => negate_unless(is_ours(name), *wanted),
+            Test::Oifname(name, wanted) if self.to_pod => negate_unless(is_ours(name), *wanted),
+            // The output interface for external hosts is unknown, but is never one of Tartan's.
+            Test::Oifname(name, true) if is_ours(name) == Match::Yes => Match::No,
+            Test::Oifname(..) | Test::InSet => Match::Likely,
             Test::Family(family) => self.of(*family),
             Test::Protocol(_) | Test::DestinationPorts(_) | Test::ToThisHost | Test::Unknown => {
-                Holds::Unknown
+                Match::Unknown
             }
         }
     }
 
-    fn of(&self, family: Family) -> Holds {
-        if self.range.family() == family { Holds::Yes } else { Holds::No }
+    fn of(&self, family: Family) -> Match {
+        if self.range.family() == family { Match::Yes } else { Match::No }
     }
 
-    fn within(&self, range: &Cidr) -> Holds {
+    fn within(&self, range: &Cidr) -> Match {
         match (range.covers(&self.range), range.overlaps(&self.range)) {
-            (true, _) => Holds::Yes,
-            (false, true) => Holds::Likely,
-            (false, false) => Holds::No,
+            (true, _) => Match::Yes,
+            (false, true) => Match::Likely,
+            (false, false) => Match::No,
         }
     }
 }
 
-fn is_ours(name: &[u8]) -> Holds {
-    if OURS.iter().any(|ours| name.starts_with(ours)) { Holds::Yes } else { Holds::No }
+fn is_ours(name: &[u8]) -> Match {
+    if LINK_PREFIXES.iter().any(|ours| name.starts_with(ours)) { Match::Yes } else { Match::No }
 }
 
-fn turned(holds: Holds, wanted: bool) -> Holds {
+fn negate_unless(holds: Match, wanted: bool) -> Match {
     match (holds, wanted) {
-        (Holds::Yes, false) => Holds::No,
-        (Holds::No, false) => Holds::Yes,
+        (Match::Yes, false) => Match::No,
+        (Match::No, false) => Match::Yes,
         (holds, _) => holds,
     }
 }
 
-/// What is wrong, where, and what to do.
+/// Names the chain and the traffic that it drops, and suggests commands that allow the traffic.
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Obstacle { family, table, chain, range, .. } = self;

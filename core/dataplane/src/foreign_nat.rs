@@ -1,48 +1,43 @@
-//! Other programs' NAT rules that affect pods: rules that take a pod's host port, and kube-proxy's idea of the pods' range.
+//! Analyzes other programs' NAT rules, to find rules that intercept a pod's host port, and kube-proxy's pod CIDR.
 
 use std::net::IpAddr;
 
 use tartan_model::{Cidr, Family, Protocol};
 
-use crate::firewall::{DEEPEST, ForeignRule, Test, Verdict};
+use crate::firewall::{ForeignRule, MAX_JUMP_DEPTH, Test, Verdict};
 
-/// A port of this node that leads to a pod.
+/// A host port: a port of this node that is forwarded to a pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PublishedPort {
-    /// The protocol.
     pub protocol: Protocol,
     /// The node's address to which clients connect.
     pub address: IpAddr,
-    /// The node's port.
     pub port: u16,
-    /// The pod's address.
     pub pod: IpAddr,
 }
 
 /// A host port that another program's rule translates before Tartan's rule does.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TakenPort {
-    /// The host port.
     pub port: PublishedPort,
-    /// The family and the name of the rule's table, as `nft` writes them.
+    /// The family and name of the rule's table in `nft` syntax, such as `ip nat`.
     pub table: String,
-    /// The rule's chain.
     pub chain: String,
-    /// The address to which the rule leads, if it names one.
+    /// The rule's DNAT target address, if it specifies one.
     pub target: Option<IpAddr>,
 }
 
-/// The findings in other programs' NAT rules.
+/// The result of analyzing other programs' NAT rules.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ForeignNat {
-    /// The host ports that do not lead to their pods.
+    /// The host ports that another program's rule intercepts, so that their traffic does not reach the pod.
     pub taken_ports: Vec<TakenPort>,
-    /// The ranges outside of which kube-proxy masquerades the clients of Services (its `clusterCIDR`).
+    /// kube-proxy's `clusterCIDR`. kube-proxy masquerades clients of Services that are outside these ranges.
     pub cluster_ranges: Vec<Cidr>,
 }
 
 impl ForeignNat {
-    /// Returns kube-proxy's range if a client at this address is outside of it.
+    /// Returns kube-proxy's first range of the client's address family, if none of its ranges contains `client`.
     pub fn excluding(&self, client: IpAddr) -> Option<Cidr> {
         let mut ranges = self.cluster_ranges.iter().filter(|range| range.family() == Family::of(client));
         ranges.clone().next().copied().filter(|_| !ranges.any(|range| range.contains(client)))
@@ -50,14 +45,14 @@ impl ForeignNat {
 }
 
 impl PublishedPort {
-    /// Follows an external client's first packet from `chain` on. Returns the chain and the target of the rule that translates
-    /// it. `rules` returns the rules of a chain in the same table.
+    /// Traces an external client's first packet to this port, starting at `chain`. Returns the chain and target address
+    /// of the DNAT rule that matches. The callback `rules` returns the rules of a chain in the same table.
     pub fn translation(
         &self,
         chain: &str,
         rules: &mut dyn FnMut(&str) -> Vec<ForeignRule>,
     ) -> Option<(String, Option<IpAddr>)> {
-        self.walk(chain, rules, DEEPEST).flatten()
+        self.walk(chain, rules, MAX_JUMP_DEPTH).flatten()
     }
 
     /// Returns `None` if the packet returns from the chain, and `Some(None)` if it leaves the table unchanged.
@@ -85,7 +80,8 @@ impl PublishedPort {
         None
     }
 
-    /// Returns true only if the test is known to match. The client is in no range that a rule names, and arrives on no named link.
+    /// Returns true only if the condition is certain to match. Assumes that the client's address and input interface
+    /// differ from all those that the rules specify.
     fn matches(&self, test: &Test) -> bool {
         match test {
             Test::Source(_, wanted) | Test::Iifname(_, wanted) => !wanted,
@@ -94,7 +90,7 @@ impl PublishedPort {
             Test::Protocol(number) => *number == self.protocol.number(),
             Test::DestinationPorts(ranges) => ranges.iter().any(|range| range.contains(&self.port)),
             Test::ToThisHost => true,
-            Test::Oifname(..) | Test::Among | Test::Unknown => false,
+            Test::Oifname(..) | Test::InSet | Test::Unknown => false,
         }
     }
 }

@@ -1,89 +1,98 @@
-//! Ports of the node that lead to pods: the chains of the ruleset that translate a connection's destination. They are there
-//! only while a pod has such ports, as they have the kernel track all connections.
+//! Host ports: the chains that DNAT connections from a port of the node to a pod.
 
-use tartan_model::Family;
+use std::net::{IpAddr, SocketAddr};
 
-use crate::chain::{DEVICES, IPV4, IPV6, PODS, PRIORITY, base, chain, is};
-use crate::nftables::{BaseKind, Chain, Field, Holds, Hook, KeyType, Rule, Set, Statement};
-use crate::way_out::SOURCE_NAT;
+use serde::Serialize;
+use tartan_model::{Family, Protocol};
 
-/// The chain that tells that there are such ports.
-pub(crate) const HOST_PORTS: &str = "host_ports";
+use crate::nftables::Field::{Destination, Source};
+use crate::nftables::KeyType::{self, Address, Port};
+use crate::nftables::{
+    ByFamily, Chain, DEVICES, DROP, Data, Element, Field, Hook, PODS, Set, Statement, TableFamily, Value,
+    goto, is, is_family,
+};
+use crate::reserved::priority::{self, GUARDS, SOURCE_NAT};
+use crate::{Row, by_family};
 
-/// Behind kube-proxy's rules, which ask for more than a port (NF_IP_PRI_NAT_DST): a Service with the same port wins
-/// (CVE-2019-9946).
-pub const HOST_PORT_PRIORITY: i32 = -99;
+/// Maps a port on one address of the node to a pod's address and port.
+static ON_ADDRESS: ByFamily = by_family!("host_ports", |name, F| {
+    Set::new(name, &[Address(F), KeyType::Protocol, Port]).with(Data::Values(&[Address(F), Port]))
+});
+/// Maps a port on all addresses of the node to a pod's address and port.
+static ON_ANY_ADDRESS: ByFamily = by_family!("any_host_ports", |name, F| {
+    Set::new(name, &[KeyType::Protocol, Port]).with(Data::Values(&[Address(F), Port]))
+});
+/// The addresses of pods that may reach themselves through a host port, each paired with itself.
+pub static HAIRPIN: ByFamily = by_family!("itself", |name, F| Set::new(name, &[Address(F); 2]));
+
+pub(crate) const CHAIN: &str = "host_ports";
 /// The first byte of loopback addresses, 127.0.0.0/8.
 const LOOPBACK: &[u8] = &[127];
 
-/// Maps of the node's ports, those of one address and those of all, and pairs of a pod's address with itself.
-pub(crate) fn sets() -> Vec<Set> {
-    const TO_IPV4: &[KeyType] = &[KeyType::Ipv4, KeyType::Port];
-    const TO_IPV6: &[KeyType] = &[KeyType::Ipv6, KeyType::Port];
-    let map = |name, key: &[KeyType], to| Set { name, key: key.to_vec(), holds: Holds::Values(to) };
-    let pairs = |name, part: KeyType| Set { name, key: vec![part, part], holds: Holds::Keys };
-    vec![
-        map("host_ports_ipv4", &[KeyType::Ipv4, KeyType::Protocol, KeyType::Port], TO_IPV4),
-        map("host_ports_ipv6", &[KeyType::Ipv6, KeyType::Protocol, KeyType::Port], TO_IPV6),
-        map("any_host_ports_ipv4", &[KeyType::Protocol, KeyType::Port], TO_IPV4),
-        map("any_host_ports_ipv6", &[KeyType::Protocol, KeyType::Port], TO_IPV6),
-        pairs("itself_ipv4", KeyType::Ipv4),
-        pairs("itself_ipv6", KeyType::Ipv6),
-    ]
+/// A port of the node that is forwarded to a pod.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub struct Forwarding {
+    pub protocol: Protocol,
+    /// The node's address, or `None` for all addresses in the family of `to`.
+    pub address: Option<IpAddr>,
+    pub port: u16,
+    pub to: SocketAddr,
 }
 
-/// The chains; that which masquerades is among those of the way out.
+impl Forwarding {
+    pub fn row(self) -> Row {
+        let Forwarding { protocol, address, port, to } = self;
+        match address {
+            Some(address) => {
+                ON_ADDRESS.element(TableFamily::Inet, (address, protocol, port, to.ip(), to.port()))
+            }
+            None => ON_ANY_ADDRESS.element(TableFamily::Inet, (protocol, port, to.ip(), to.port())),
+        }
+    }
+
+    /// Parses a host port from its nftables map element. Returns `None` for elements of other sets.
+    pub fn of(element: &Element) -> Option<Forwarding> {
+        let ([on @ .., Value::Protocol(protocol), Value::Port(port)], [Value::Address(pod), Value::Port(to)]) =
+            element.key_and_data()
+        else {
+            return None;
+        };
+        let address = if let [Value::Address(address)] = on { Some(*address) } else { None };
+        let forwarding =
+            Forwarding { protocol: *protocol, address, port: *port, to: SocketAddr::new(*pod, *to) };
+        (ON_ADDRESS.has(element) || ON_ANY_ADDRESS.has(element)).then_some(forwarding)
+    }
+}
+
+pub(crate) fn sets() -> impl Iterator<Item = &'static Set> {
+    [&ON_ADDRESS, &ON_ANY_ADDRESS, &HAIRPIN].into_iter().flat_map(|sets| &sets.0)
+}
+
+/// Returns the DNAT chains for host ports. They jump to the masquerading chain, [`crate::masquerade::leave`].
 pub(crate) fn chains() -> Vec<Chain> {
-    let to_this_host = || vec![vec![Statement::ToThisHost, Statement::Goto("to_host_port")]];
-    let port = || vec![Field::Protocol, Field::DestinationPort];
-    let of_address = |address| [vec![address], port()].concat();
-    let redirect = |nfproto, family, map, fields| {
-        vec![is(Field::Nfproto, nfproto), Statement::Redirect(family, map, fields)]
-    };
-    let ports = vec![
-        redirect(IPV4, Family::Ipv4, "host_ports_ipv4", of_address(Field::Ipv4Destination)),
-        redirect(IPV4, Family::Ipv4, "any_host_ports_ipv4", port()),
-        redirect(IPV6, Family::Ipv6, "host_ports_ipv6", of_address(Field::Ipv6Destination)),
-        redirect(IPV6, Family::Ipv6, "any_host_ports_ipv6", port()),
-    ];
+    let to_this_host = || vec![vec![Statement::ToThisHost, goto("to_host_port")]];
+    let redirects = Family::ALL.map(|f| {
+        let key = [Destination(f), Field::Protocol, Field::DestinationPort];
+        [(&ON_ADDRESS[f], &key[..]), (&ON_ANY_ADDRESS[f], &key[1..])]
+            .map(|(map, key)| vec![is_family(f), Statement::Redirect(f, map.name.clone(), key.into())])
+    });
+    // Replies must return through the node: a pod would drop packets from its own address, and cannot reach 127.0.0.1.
+    let hairpin = Family::ALL
+        .map(|f| vec![is_family(f), HAIRPIN[f].contains([Source(f), Destination(f)]), goto("leave")]);
+    let is_ipv4 = || is_family(Family::Ipv4);
+    let from_loopback = [PODS, DEVICES].map(|link| {
+        vec![is_ipv4(), is(Field::Ipv4SourceHead, LOOPBACK), is(Field::Oifname, link), goto("leave")]
+    });
+    // With `route_localnet`, a link would also accept whatever a pod sends to 127.0.0.1. Replies still have the node's
+    // address on this hook, so they pass.
+    let to_loopback = [PODS, DEVICES].map(|link| {
+        vec![is(Field::Iifname, link), is_ipv4(), is(Field::Ipv4DestinationHead, LOOPBACK), DROP]
+    });
     vec![
-        chain("to_host_port", ports),
-        base(HOST_PORTS, BaseKind::Nat, Hook::Prerouting, HOST_PORT_PRIORITY, to_this_host()),
-        base("host_ports_out", BaseKind::Nat, Hook::Output, HOST_PORT_PRIORITY, to_this_host()),
-        base("host_ports_back", BaseKind::Nat, Hook::Postrouting, SOURCE_NAT, returning()),
-        base("loopback", BaseKind::Filter, Hook::Prerouting, PRIORITY, [PODS, DEVICES].map(intruding).into()),
-    ]
-}
-
-/// Answers have to come back through the node: a pod would drop those from itself, and has no way to 127.0.0.1.
-fn returning() -> Vec<Rule> {
-    let itself = |nfproto, set, source, destination| {
-        let pair = vec![source, destination];
-        vec![is(Field::Nfproto, nfproto), Statement::In(set, pair), Statement::Goto("leave")]
-    };
-    let from_loopback = |prefix: &'static [u8]| {
-        vec![
-            is(Field::Nfproto, IPV4),
-            is(Field::Ipv4SourceHead, LOOPBACK),
-            is(Field::Oifname, prefix),
-            Statement::Goto("leave"),
-        ]
-    };
-    vec![
-        itself(IPV4, "itself_ipv4", Field::Ipv4Source, Field::Ipv4Destination),
-        itself(IPV6, "itself_ipv6", Field::Ipv6Source, Field::Ipv6Destination),
-        from_loopback(PODS),
-        from_loopback(DEVICES),
-    ]
-}
-
-/// A link that takes answers for 127.0.0.1 (`route_localnet`) would also take whatever a pod sends there. Answers still bear the
-/// node's address here, before it is translated back.
-fn intruding(prefix: &'static [u8]) -> Rule {
-    vec![
-        is(Field::Iifname, prefix),
-        is(Field::Nfproto, IPV4),
-        is(Field::Ipv4DestinationHead, LOOPBACK),
-        Statement::Drop,
+        Chain::new("to_host_port", redirects.concat()),
+        Chain::nat(CHAIN, Hook::Prerouting, priority::HOST_PORTS, to_this_host()),
+        Chain::nat("host_ports_out", Hook::Output, priority::HOST_PORTS, to_this_host()),
+        Chain::nat("host_ports_back", Hook::Postrouting, SOURCE_NAT, [hairpin, from_loopback].concat()),
+        Chain::filter("loopback", Hook::Prerouting, GUARDS, to_loopback.into()),
     ]
 }

@@ -1,4 +1,4 @@
-//! A kernel's state, as far as Tartan looks at it.
+//! The part of the kernel's state that Tartan observes.
 
 use std::collections::BTreeMap;
 
@@ -7,38 +7,38 @@ use tartan_model::IfName;
 use crate::policy::PolicyKey;
 use crate::{Key, Row, Rows};
 
-/// What a kernel has: our rows, and the names that others have taken.
+/// The observed state of a kernel: Tartan's objects, and the links that Tartan does not own.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KernelState {
-    /// The rows that bear our mark.
+    /// The kernel objects that are marked as Tartan's.
     pub rows: Rows,
-    /// Links that are not ours.
+    /// The links that Tartan does not own.
     pub foreign: BTreeMap<IfName, ForeignLink>,
 }
 
-/// A link that is not ours: all that is of interest is whether it can carry something.
+/// A link that Tartan does not own. Tartan only tracks whether it is up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ForeignLink {
-    /// Whether it is administratively up.
+    /// True if the link is administratively up.
     pub up: bool,
 }
 
-/// One thing that a kernel told of itself.
+/// A report from the kernel about one object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Notice {
-    /// A row of ours is there, new or changed.
-    Is(Row),
-    /// Nothing of ours has this key, any more or at all; what had it may have been somebody else's.
+    /// One of Tartan's kernel objects was created or changed.
+    Present(Row),
+    /// Tartan has no kernel object with this key now. The deleted one may have belonged to another program.
     Gone(Key),
-    /// A link that is not ours is there.
+    /// A link that Tartan does not own exists.
     Foreign(IfName, ForeignLink),
 }
 
 impl Notice {
-    /// What the notice is about.
+    /// Returns the key of the reported object.
     pub fn key(&self) -> Key {
         match self {
-            Notice::Is(row) => row.key(),
+            Notice::Present(row) => row.key(),
             Notice::Gone(key) => key.clone(),
             Notice::Foreign(name, _) => Key::Link(name.clone()),
         }
@@ -46,10 +46,10 @@ impl Notice {
 }
 
 impl KernelState {
-    /// Takes in what the kernel told; gives back whether our rows changed by it.
+    /// Applies a report from the kernel. Returns true if Tartan's objects changed.
     pub fn observe(&mut self, notice: Notice) -> bool {
         match notice {
-            Notice::Is(row) => {
+            Notice::Present(row) => {
                 if let Row::Link(link) = &row {
                     self.foreign.remove(&link.name);
                 }
@@ -67,7 +67,7 @@ impl KernelState {
                 let there = self.rows.get(&key).is_some();
                 match &key {
                     Key::Ruleset => self.forget_ruleset(),
-                    Key::Policy(key) => self.forget_with(*key),
+                    Key::Policy(key) => self.forget_policy_dependents(*key),
                     _ => {}
                 }
                 self.rows.remove(&key);
@@ -80,8 +80,8 @@ impl KernelState {
         }
     }
 
-    /// Whether a row is there as wanted. A route may lack the next hops whose links are missing or down: the kernel drops or
-    /// skips them until the links are back.
+    /// Returns true if the kernel has the desired object. A route may lack the next hops whose links are missing or
+    /// down, because the kernel drops or skips them until the links are back.
     pub fn has(&self, want: &Row) -> bool {
         let Some(found) = self.rows.get(&want.key()) else { return false };
         let carries = |link: &IfName| {
@@ -96,16 +96,17 @@ impl KernelState {
             }
     }
 
-    /// Elements go with the ruleset.
+    /// Removes the nftables ruleset and all of its set elements.
     pub(crate) fn forget_ruleset(&mut self) {
         self.rows.retain(|row| !matches!(row, Row::Ruleset(_) | Row::Element(_)));
     }
 
-    /// What goes with a row of the table of policies: all others with the table, members with their remotes.
-    pub(crate) fn forget_with(&mut self, key: PolicyKey) {
+    /// Removes the objects that the kernel deletes with `key`: the contents of the policy table, or of a peer address
+    /// set.
+    pub(crate) fn forget_policy_dependents(&mut self, key: PolicyKey) {
         let gone: Vec<Key> = match key {
             PolicyKey::Table => self.rows.policy_keys().cloned().collect(),
-            PolicyKey::PeerSet(remotes) => self.rows.member_keys(remotes).cloned().collect(),
+            PolicyKey::PeerSet(peer_set) => self.rows.peer_set_entry_keys(peer_set).cloned().collect(),
             _ => Vec::new(),
         };
         for key in &gone {
@@ -113,7 +114,7 @@ impl KernelState {
         }
     }
 
-    /// Removes everything on a link that is gone, but an IPv6 route with other next hops.
+    /// Removes all kernel objects on a deleted link. An IPv6 route keeps its next hops on other links.
     pub(crate) fn forget_link(&mut self, name: &IfName) {
         let on = self.rows.keys_on(name).chain(self.rows.port_mac_keys_at(name));
         let on = on.chain(self.rows.route_keys_on(name));

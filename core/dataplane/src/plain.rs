@@ -1,176 +1,140 @@
-//! The chains that drop plain packets of pods on the underlay, where a network requires encryption.
+//! The chains that drop unencrypted ("plain") pod traffic on the underlay, where a network requires encryption.
 //!
-//! Such a packet can cross the underlay in two forms. As it is, it has pods' addresses on a link that is not Tartan's, whichever
-//! route has led it there. Inside VXLAN, only IPsec can protect it. The sleeve refuses plain packets by itself.
+//! Such traffic can cross the underlay in two forms. Without encapsulation, it has pods' addresses on a link that is
+//! not Tartan's, whichever route led it there. Inside VXLAN, only IPsec can protect it. The sleeve (Tartan's userspace
+//! tunnel) does its own check.
 //!
-//! IPsec policies cannot do this: another program may flush them, and then packets leave unencrypted. These chains also hold
-//! while there are no keys and while no agent runs.
+//! IPsec policies cannot do this: another program may flush them, and then packets leave unencrypted. These chains also
+//! work while there are no keys and while no agent runs.
 
-use crate::chain::{DEVICES, IPV4, IPV6, PODS, PRIORITY, UDP, base, chain, is};
-use crate::nftables::{BaseKind, Chain, Field, Holds, Hook, KeyType, Rule, Set, Statement};
+use tartan_model::Family;
+
+use crate::antispoof::{PORT, TUNNEL_PORTS, VNI};
+use crate::by_family;
+use crate::masquerade::{MASQUERADED, NOT_MASQUERADED};
+use crate::nftables::Field::{Destination, Source};
+use crate::nftables::KeyType::{Port, Prefix, Vni};
+use crate::nftables::{
+    ACCEPT, ByFamily, Chain, CtState, DEVICES, Element, Field, Hook, PODS, Rule, Set, Statement, UDP, goto,
+    is, is_family, is_not,
+};
 use crate::reason::{Reason, deny};
-use crate::way_out::SOURCE_NAT;
+use crate::reserved::priority::{GUARDS, SOURCE_NAT};
 
-/// The chain whose presence shows that plain packets are refused.
-const PLAIN: &str = "plain_out";
-/// The chain that counts and drops a packet by the link that it would leave by.
+/// The VXLAN networks that IPsec must protect.
+pub static ENCRYPTED_VNIS: Set = Set::new("encrypted_vnis", &[Port, Vni]);
+/// The pod ranges whose traffic must be encrypted, each paired with itself.
+pub static ENCRYPTED_RANGES: ByFamily =
+    by_family!("pods", |name, F| Set::new(name, &[Prefix(F); 2]).intervals());
+
+pub(crate) const CHAIN: &str = "plain_out";
+/// The chain that counts a packet by its output interface, and drops it.
 const DENY_OUT: &str = "deny_plain_out";
-/// The prefixes of the links that do not lead to the underlay.
+/// The name prefixes of the links that do not lead to the underlay.
 const INSIDE: [&[u8]; 3] = [PODS, DEVICES, b"lo\0"];
-/// The prefixes of the routed tunnels: VXLAN over IPv4 and IPv6, and the sleeve.
+/// The name prefixes of the routed tunnels: VXLAN over IPv4 and IPv6, and the sleeve (Tartan's userspace tunnel).
 const TUNNELS: [&[u8]; 3] = [b"tartan.", b"tart6.", b"tartan-sl"];
 
-/// The sets and header fields of an address family.
-struct Family {
-    number: &'static [u8],
-    pods: &'static str,
-    masquerade: &'static str,
-    kept: &'static str,
-    source: Field,
-    destination: Field,
+/// Returns true if an element marks traffic that must be encrypted.
+pub fn requires_encryption(element: &Element) -> bool {
+    element.is_in(&ENCRYPTED_VNIS) || ENCRYPTED_RANGES.has(element)
 }
 
-const FAMILIES: [Family; 2] = [
-    Family {
-        number: IPV4,
-        pods: "pods_ipv4",
-        masquerade: "masquerade_ipv4",
-        kept: "kept_ipv4",
-        source: Field::Ipv4Source,
-        destination: Field::Ipv4Destination,
-    },
-    Family {
-        number: IPV6,
-        pods: "pods_ipv6",
-        masquerade: "masquerade_ipv6",
-        kept: "kept_ipv6",
-        source: Field::Ipv6Source,
-        destination: Field::Ipv6Destination,
-    },
-];
-
-/// Whether the chains are among these names.
-pub fn refuses_plain<'a>(chains: impl IntoIterator<Item = &'a str>) -> bool {
-    chains.into_iter().any(|chain| chain == PLAIN)
+pub(crate) fn sets() -> impl Iterator<Item = &'static Set> {
+    [&ENCRYPTED_VNIS].into_iter().chain(&ENCRYPTED_RANGES.0)
 }
 
-/// The sets of the chains. Each range of pods is paired with itself, as all ranges in this table are pairs.
-pub(crate) fn sets() -> [Set; 3] {
-    let ranges = |name, part: KeyType| Set { name, key: vec![part, part], holds: Holds::Ranges };
-    [
-        Set { name: "encrypted_vnis", key: vec![KeyType::Port, KeyType::Vni], holds: Holds::Keys },
-        ranges("pods_ipv4", KeyType::Ipv4),
-        ranges("pods_ipv6", KeyType::Ipv6),
-    ]
-}
-
-/// The chains for both directions. The output hook sees a VXLAN packet before IPsec encrypts it, and the input hook sees it again
-/// after IPsec has decrypted it. `masquerades` says whether some network masquerades, so that connections are tracked anyway.
+/// Returns the chains for both directions. The output hook sees a VXLAN packet before IPsec encrypts it, and the input
+/// hook sees it after IPsec has decrypted it. `masquerades` is true if NAT already makes the kernel track connections.
 pub(crate) fn chains(masquerades: bool) -> [Chain; 6] {
-    let denied_out = vec![vec![Statement::Count(Reason::Plain.set(), Field::Oifname)], vec![Statement::Drop]];
-    let base = |name, hook, rules| base(name, BaseKind::Filter, hook, PRIORITY, rules);
-    let mut input: Vec<Rule> = FAMILIES.iter().filter(|_| masquerades).map(Family::not_masqueraded).collect();
-    input.extend(refusing(Field::WasDecrypted, deny(Reason::Plain)));
+    let mut input: Vec<Rule> = Family::ALL.into_iter().filter(|_| masquerades).map(not_masqueraded).collect();
+    input.extend(unprotected_vxlan(Field::WasDecrypted, deny(Reason::Plain)));
     [
-        chain(DENY_OUT, denied_out),
-        base("plain_pods_in", Hook::Prerouting, arriving()),
-        base("plain_pods_out", Hook::Postrouting, leaving()),
-        base(PLAIN, Hook::Output, refusing(Field::WillBeEncrypted, Statement::Goto(DENY_OUT))),
-        base("plain_in", Hook::Input, input),
-        crate::chain::base("plain_source", BaseKind::Nat, Hook::Postrouting, SOURCE_NAT, own_source()),
+        Reason::Plain.drop_chain(DENY_OUT, Field::Oifname),
+        Chain::filter("plain_pods_in", Hook::Prerouting, GUARDS, arriving()),
+        Chain::filter("plain_pods_out", Hook::Postrouting, GUARDS, leaving()),
+        Chain::filter(CHAIN, Hook::Output, GUARDS, unprotected_vxlan(Field::WillBeEncrypted, goto(DENY_OUT))),
+        Chain::filter("plain_in", Hook::Input, GUARDS, input),
+        Chain::nat("plain_source", Hook::Postrouting, SOURCE_NAT, own_source()),
     ]
 }
 
-/// Gives the node's own connections to remote pods its address in the network, because replies to any other address would not
-/// take the tunnel. A connection to a Service has another source, which the kernel chose before it translated the destination.
+fn is_pod(field: fn(Family) -> Field, family: Family) -> Statement {
+    ENCRYPTED_RANGES[family].contains([field(family); 2])
+}
+
+fn is_not_from_pod(family: Family) -> Statement {
+    ENCRYPTED_RANGES[family].lacks([Source(family); 2])
+}
+
+fn is_forwarded() -> Statement {
+    is_not(Field::Iif, &[0; 4])
+}
+
+fn is_underlay(link: Field) -> Rule {
+    INSIDE.map(|prefix| is_not(link, prefix)).into()
+}
+
+/// Gives the node's own connections to remote pods its address in the network, because replies to any other address
+/// would not take the tunnel. A connection to a Service has another source, which the kernel chose before DNAT.
 fn own_source() -> Vec<Rule> {
-    let mut rules = vec![vec![Statement::Not(Field::Iif, [0; 4].as_slice().into()), Statement::Accept]];
-    for (tunnel, family) in TUNNELS.iter().flat_map(|tunnel| FAMILIES.iter().map(move |it| (tunnel, it))) {
-        rules.push(vec![
-            is(Field::Oifname, tunnel),
-            is(Field::Nfproto, family.number),
-            Statement::NotIn(family.pods, vec![family.source; 2]),
-            family.is_pod(family.destination),
-            Statement::MasqueradeKeepingPort,
-        ]);
-    }
-    rules
+    let through = |tunnel| {
+        Family::ALL.map(|f| {
+            vec![
+                is(Field::Oifname, tunnel),
+                is_family(f),
+                is_not_from_pod(f),
+                is_pod(Destination, f),
+                Statement::MasqueradeKeepingPort,
+            ]
+        })
+    };
+    [vec![is_forwarded(), ACCEPT]].into_iter().chain(TUNNELS.into_iter().flat_map(through)).collect()
 }
 
 /// Drops packets between pods that arrive from the underlay, before they can change the state of a tracked connection.
 fn arriving() -> Vec<Rule> {
-    let inside = INSIDE.map(|link| vec![is(Field::Iifname, link), Statement::Accept]);
-    let between_pods = FAMILIES.iter().map(|family| {
-        let (from, to) = (family.is_pod(family.source), family.is_pod(family.destination));
-        vec![is(Field::Nfproto, family.number), from, to, deny(Reason::Plain)]
-    });
+    let inside = INSIDE.map(|link| vec![is(Field::Iifname, link), ACCEPT]);
+    let between_pods = Family::ALL
+        .map(|f| vec![is_family(f), is_pod(Source, f), is_pod(Destination, f), deny(Reason::Plain)]);
     inside.into_iter().chain(between_pods).collect()
 }
 
-/// Drops what the node would forward from the underlay with a pod's source address, and what it would send there to a pod, from a pod
-/// or from itself. Here destinations are translated already (Services, host ports), and sources are not yet.
+/// Drops packets from the underlay that the node would forward with a pod's source address, and packets for pods that a
+/// pod or the node would send to the underlay. On this hook, DNAT has already happened and SNAT has not.
 fn leaving() -> Vec<Rule> {
-    let mut rules: Vec<Rule> = Vec::new();
-    let is_forwarded = Statement::Not(Field::Iif, [0; 4].as_slice().into());
-    for family in &FAMILIES {
-        let is_other = Statement::NotIn(family.pods, vec![family.source; 2]);
-        rules.push(vec![
-            is_forwarded.clone(),
-            is(Field::Nfproto, family.number),
-            is_other,
-            Statement::Accept,
-        ]);
-    }
-    rules.push(
-        [is_forwarded].into_iter().chain(is_underlay(Field::Iifname)).chain([deny(Reason::Plain)]).collect(),
-    );
-    for family in &FAMILIES {
-        let to_pod = [is(Field::Nfproto, family.number), family.is_pod(family.destination)];
-        rules.push(
-            is_underlay(Field::Oifname)
-                .into_iter()
-                .chain(to_pod)
-                .chain([Statement::Goto(DENY_OUT)])
-                .collect(),
-        );
-    }
+    let mut rules: Vec<Rule> =
+        Family::ALL.map(|f| vec![is_forwarded(), is_family(f), is_not_from_pod(f), ACCEPT]).into();
+    rules.push([vec![is_forwarded()], is_underlay(Field::Iifname), vec![deny(Reason::Plain)]].concat());
+    let to_pod = |f| {
+        [is_underlay(Field::Oifname), vec![is_family(f), is_pod(Destination, f), goto(DENY_OUT)]].concat()
+    };
+    rules.extend(Family::ALL.map(to_pod));
     rules
 }
 
-fn is_underlay(link: Field) -> [Statement; 3] {
-    INSIDE.map(|prefix| Statement::Not(link, prefix.into()))
-}
-
-impl Family {
-    fn is_pod(&self, address: Field) -> Statement {
-        Statement::In(self.pods, vec![address; 2])
-    }
-
-    /// Drops a new connection to this node with a pod's address that the pod's own node would have masqueraded: it is forged.
-    fn not_masqueraded(&self) -> Rule {
-        let pair = || vec![self.source, self.destination];
-        let mut rule = vec![Statement::IsNew];
-        rule.extend(is_underlay(Field::Iifname));
-        rule.extend([
-            is(Field::Nfproto, self.number),
-            self.is_pod(self.source),
-            Statement::In(self.masquerade, pair()),
-            Statement::NotIn(self.kept, pair()),
-            deny(Reason::Plain),
-        ]);
-        rule
-    }
+/// Drops a forged new connection to this node: one from a pod's address that the pod's node would have masqueraded.
+fn not_masqueraded(f: Family) -> Rule {
+    let ends = [Source(f), Destination(f)];
+    let is_forged =
+        vec![is_family(f), is_pod(Source, f), MASQUERADED[f].contains(ends), NOT_MASQUERADED[f].lacks(ends)];
+    [
+        vec![Statement::InState(&[CtState::New])],
+        is_underlay(Field::Iifname),
+        is_forged,
+        vec![deny(Reason::Plain)],
+    ]
+    .concat()
 }
 
 /// Drops VXLAN packets of Tartan's networks that IPsec does not protect.
-fn refusing(by_ipsec: Field, refuse: Statement) -> Vec<Rule> {
-    let vni = || vec![Field::DestinationPort, Field::Vni];
+fn unprotected_vxlan(by_ipsec: Field, drop: Statement) -> Vec<Rule> {
     vec![
-        vec![Statement::Not(Field::Protocol, UDP.into()), Statement::Accept],
-        vec![is(by_ipsec, &[1]), Statement::Accept],
-        vec![Statement::In("encrypted_vnis", vni()), refuse.clone()],
-        vec![Statement::NotIn("encrypted_vnis", vni()), Statement::Accept],
-        // Neither holds for a fragment too short to have a VNI, which IPv6 puts together only later.
-        vec![Statement::In("tunnels", vec![Field::Protocol, Field::DestinationPort]), refuse],
+        vec![is_not(Field::Protocol, UDP), ACCEPT],
+        vec![is(by_ipsec, &[1]), ACCEPT],
+        vec![ENCRYPTED_VNIS.contains(VNI), drop.clone()],
+        vec![ENCRYPTED_VNIS.lacks(VNI), ACCEPT],
+        // Neither rule matches a fragment that is too short to have a VNI. IPv6 reassembles it only later.
+        vec![TUNNEL_PORTS.contains(PORT), drop],
     ]
 }

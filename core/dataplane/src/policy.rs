@@ -16,6 +16,7 @@
 //! The node's own network interfaces are bound to identities too, separately for each stage ([`HostBinding`]).
 
 mod hosts;
+pub mod rules;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -28,13 +29,10 @@ pub use tartan_model::{Direction, Stage, StageVerdict};
 
 pub use hosts::{FailsafeRule, HostBinding};
 
+use crate::reserved::mark;
+
 /// The name of the nftables table. Its family is `inet`.
 pub const TABLE: &str = "tartan-policy";
-
-/// The bits of the conntrack mark that Tartan uses to store the [`Epoch`].
-pub const MARK_MASK: u32 = 0x7fff_0000;
-/// The position of the lowest bit of [`MARK_MASK`].
-pub const MARK_SHIFT: u32 = 16;
 
 /// A generation number of the policies, from 1 to 32767, that allowed connections store in their conntrack mark. If a
 /// connection's mark has no epoch or an old one, its next packet is evaluated against the policies.
@@ -60,15 +58,19 @@ impl Epoch {
 
     /// Returns the conntrack mark for this epoch.
     pub const fn mark(self) -> u32 {
-        (self.0 as u32) << MARK_SHIFT
+        (self.0 as u32) << mark::EPOCH.trailing_zeros()
     }
 
     /// Returns the epoch in a conntrack mark, if it has one.
     pub fn of_mark(mark: u32) -> Option<Epoch> {
-        u16::try_from((mark & MARK_MASK) >> MARK_SHIFT).ok().filter(|number| *number != 0).map(Epoch)
+        u16::try_from((mark & mark::EPOCH) >> mark::EPOCH.trailing_zeros())
+            .ok()
+            .filter(|number| *number != 0)
+            .map(Epoch)
     }
 
-    /// Returns true if this epoch began before another. Marks are never older than half of the range plus one epoch.
+    /// Returns true if this epoch is older than `other`, allowing for wraparound. This works because a conntrack mark
+    /// is never older than half of the epoch range plus one.
     pub const fn precedes(self, other: Epoch) -> bool {
         let distance = other.0.wrapping_sub(self.0) & Epoch::LAST.0;
         distance != 0 && distance <= Epoch::MIDDLE
@@ -81,11 +83,11 @@ impl Epoch {
     }
 }
 
-/// Identifies a [`PeerSet`] by a hash of its definition.
+/// Identifies a [`PeerSet`] (a map from addresses to verdicts) by a hash of its definition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct PeerSetId(pub u64);
 
-/// Identifies an [`Identity`] by a hash of its definition.
+/// Identifies an [`Identity`] (the rules of pods with the same policies) by a hash of its definition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct IdentityId(pub u64);
 
@@ -116,7 +118,7 @@ impl fmt::Display for AddressSetId {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PolicyRow {
-    /// The table itself, with its static rules and the current epoch.
+    /// The nftables table itself, with its static rules and the current policy generation.
     #[serde(rename = "judge")]
     Table(PolicyTable),
     /// A set of addresses that several rules share.
@@ -127,16 +129,16 @@ pub enum PolicyRow {
     PeerSetEntry(PeerSetEntry),
     /// The rules in one direction for a group of pods that have the same policies.
     Identity(Identity),
-    /// Binds a pod's address to an identity in one direction. The pod is either local, or a remote pod that receives
-    /// traffic from local pods.
+    /// Binds a pod's address to its policy rules (an [`Identity`]) in one direction. The pod is either local, or a
+    /// remote pod that receives traffic from local pods.
     #[serde(rename = "judged")]
     AddressBinding(AddressBinding),
     /// The address of a local pod.
     Own(LocalPodAddress),
     /// The MAC address of a bridged pod whose policies are in this table. Stray frames (broadcasts and other frames not
-    /// addressed to the receiving pod) are dropped unless their sender has such a row.
+    /// addressed to the receiving pod) are dropped unless their sender has such an entry.
     Station(Mac),
-    /// Binds one of the node's interfaces, or all remaining ones, to identities for one stage and direction.
+    /// Binds one host interface, or all remaining ones, to policy rules for one netfilter stage and direction.
     #[serde(rename = "hostjudged")]
     HostBinding(HostBinding),
     /// A rule that allows connections to or from the node regardless of policy.
@@ -150,7 +152,7 @@ pub struct PolicyTable {
     /// True if the table's static rules are known to be unchanged since they were written (see
     /// [`crate::Ruleset::intact`]).
     pub intact: bool,
-    /// The current epoch.
+    /// The current generation number of the policies.
     pub epoch: Epoch,
     /// The stages at which policies apply to the node's own interfaces. If the set is empty, host policies add no cost
     /// per packet. Otherwise it contains [`Stage::Local`], and [`Stage::BeforeDnat`] implies [`Stage::Forwarded`].
@@ -160,7 +162,7 @@ pub struct PolicyTable {
 /// A set of addresses that several rules share.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct AddressSet {
-    /// The ID by which peer sets refer to this set.
+    /// The ID by which policy rules ([`PeerTier::steps`]) refer to this set.
     pub id: AddressSetId,
     /// Sorted inclusive ranges, each within one address family. No two ranges overlap or are adjacent.
     pub ranges: Arc<[(IpAddr, IpAddr)]>,
@@ -169,7 +171,7 @@ pub struct AddressSet {
 /// Maps the address of a peer (the other end of a connection) to a verdict, using either ranges or tiers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PeerSet {
-    /// The ID by which identities and entries refer to this set.
+    /// The ID by which [`PortClass`] and [`PeerSetEntry`] refer to this set.
     pub id: PeerSetId,
     /// The direction of the connections: the peers are clients for ingress, and servers for egress.
     pub direction: Direction,
@@ -203,26 +205,27 @@ pub struct PeerSetEntry {
     /// The peer's address.
     pub address: IpAddr,
     /// The verdict for connections with this peer.
-    pub judgement: StageVerdict,
+    #[serde(rename = "judgement")]
+    pub verdict: StageVerdict,
 }
 
 /// The rules in one direction for a group of endpoints that have the same policies. Maps ports to peer sets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Identity {
-    /// The ID by which bindings refer to this identity.
+    /// The ID by which pods' addresses and host interfaces are bound to these rules.
     pub id: IdentityId,
     /// The direction of the connections that these rules apply to.
     pub direction: Direction,
-    /// The stage at which these rules are evaluated. Always [`Stage::Local`] for pods.
+    /// The netfilter stage at which these rules are evaluated. Always [`Stage::Local`] for pods.
     pub stage: Stage,
-    /// Sorted port classes. No two classes match the same combination of protocol, server port and client port.
+    /// Sorted port ranges. No two match the same combination of protocol, server port and client port.
     pub ports: Vec<PortClass>,
-    /// The peer set for all other ports and protocols.
+    /// The map from peer addresses to verdicts for all other ports and protocols.
     pub otherwise: PeerSetId,
     /// A human-readable description that names the policies. At most 100 bytes.
     pub about: String,
-    /// True if the identity belongs to pods on other nodes. Its ingress rules then apply only to traffic from local
-    /// pods, and its egress rules only to stray frames (broadcasts and other frames not addressed to the receiver).
+    /// True if the rules belong to pods on other nodes. The ingress rules then apply only to traffic from local
+    /// pods, and the egress rules only to stray frames (broadcasts and other frames not addressed to the receiver).
     pub is_remote: bool,
 }
 
@@ -237,7 +240,7 @@ pub struct PortClass {
     pub last: u16,
     /// The inclusive range of client ports.
     pub clients: (u16, u16),
-    /// The peer set that gives the verdict for connections on these ports.
+    /// The map from peer addresses to verdicts for connections on these ports.
     pub peers: PeerSetId,
 }
 
@@ -246,14 +249,14 @@ impl PortClass {
     pub const ALL: (u16, u16) = (0, u16::MAX);
 }
 
-/// Binds a pod's address to the identity whose rules apply to it in one direction.
+/// Binds a pod's address to the policy rules that apply to it in one direction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct AddressBinding {
     /// The direction of the connections, as seen from the pod.
     pub direction: Direction,
     /// The pod's address.
     pub address: IpAddr,
-    /// The identity whose rules apply.
+    /// The set of policy rules that applies to the pod.
     pub identity: IdentityId,
     /// A human-readable description that names the pod. At most 100 bytes.
     pub about: String,
@@ -268,30 +271,27 @@ pub struct LocalPodAddress {
     /// connection are then dropped, and traffic from the pod to itself is allowed.
     pub is_isolated: bool,
     /// True if the pod's egress policies also apply to its traffic to this node.
-    pub is_judged_to_node: bool,
+    #[serde(rename = "is_judged_to_node")]
+    pub filters_egress_to_node: bool,
 }
 
-/// The unique key of a [`PolicyRow`]. Keys sort in creation order: a row depends only on rows with smaller keys.
+/// The unique key of a [`PolicyRow`]. Keys sort in creation order: an object depends only on objects with smaller keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PolicyKey {
     /// The key of the only [`PolicyTable`].
     #[serde(rename = "judge")]
     Table,
-    /// The key of an [`AddressSet`].
     AddressSet(AddressSetId),
-    /// The key of a [`PeerSet`].
     PeerSet(PeerSetId),
     /// The key of a [`PeerSetEntry`]: its peer set and the peer's address.
     PeerSetEntry(PeerSetId, IpAddr),
-    /// The key of an [`Identity`].
     Identity(IdentityId),
-    /// The key of an [`AddressBinding`].
     #[serde(rename = "judged")]
     AddressBinding(IpAddr, Direction),
     /// The key of a local pod's address ([`LocalPodAddress`]).
     Own(IpAddr),
-    /// The key of a [`PolicyRow::Station`].
+    /// The key of a bridged pod's MAC address ([`PolicyRow::Station`]).
     Station(Mac),
     /// The key of a [`HostBinding`]. The interface name is padded with zeros, and all zeros means all other interfaces.
     #[serde(rename = "hostjudged")]
@@ -302,7 +302,7 @@ pub enum PolicyKey {
 }
 
 impl PolicyRow {
-    /// Returns the row's unique key.
+    /// Returns the object's unique key.
     pub fn key(&self) -> PolicyKey {
         match self {
             PolicyRow::Table(_) => PolicyKey::Table,
@@ -342,7 +342,7 @@ impl fmt::Display for PolicyRow {
             }
             PolicyRow::PeerSet(row) => row.fmt(f),
             PolicyRow::PeerSetEntry(row) => {
-                write!(f, "policy remotes {} {} {}", row.set, row.judgement, row.address)
+                write!(f, "policy remotes {} {} {}", row.set, row.verdict, row.address)
             }
             PolicyRow::Identity(row) => row.fmt(f),
             PolicyRow::AddressBinding(row) => {
@@ -357,7 +357,7 @@ impl fmt::Display for PolicyRow {
             }
             PolicyRow::Own(row) => {
                 write!(f, "policy own {}{}", row.address, if row.is_isolated { " isolated" } else { "" })?;
-                write!(f, "{}", if row.is_judged_to_node { " also towards its node" } else { "" })
+                write!(f, "{}", if row.filters_egress_to_node { " also towards its node" } else { "" })
             }
             PolicyRow::Station(mac) => write!(f, "policy station {mac}"),
             PolicyRow::HostBinding(row) => row.fmt(f),
@@ -388,7 +388,7 @@ impl fmt::Display for PeerSet {
     }
 }
 
-/// Formats the verdict of a step or tier. `None` passes to the next tier.
+/// Formats the verdict of a policy rule or tier. `None` passes to the next tier.
 fn format_verdict(verdict: Option<StageVerdict>) -> String {
     verdict.map_or_else(|| "pass".into(), |verdict| verdict.to_string())
 }
@@ -411,7 +411,7 @@ impl fmt::Display for Identity {
     }
 }
 
-/// Formats a row's description as a suffix in parentheses, or returns an empty string if there is none.
+/// Formats an object's description as a suffix in parentheses, or returns an empty string if there is none.
 fn description_suffix(about: &str) -> String {
     if about.is_empty() { String::new() } else { format!(" ({about})") }
 }

@@ -1,22 +1,22 @@
-//! Why the guards refuse packets, with the set that counts them and the chain that drops them.
+//! The reasons for which Tartan's built-in filters drop packets. Each reason has a set of counters and a drop chain.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::nftables::{Statement, TableFamily};
+use crate::nftables::{Chain, DROP, Field, Set, Statement, TableFamily, goto};
 
-/// Why a packet is refused.
+/// The reason why a built-in filter, such as anti-spoofing, dropped a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Reason {
-    /// Its source MAC address is not the pod's.
+    /// The source MAC address does not belong to the sending pod.
     Mac,
-    /// Its IPv4 source is not the pod's.
+    /// The IPv4 source address does not belong to the sending pod.
     Ipv4,
-    /// Its IPv6 source is not the pod's.
+    /// The IPv6 source address does not belong to the sending pod.
     Ipv6,
-    /// ARP that claims an address that is not the pod's.
+    /// An ARP packet that claims an address that does not belong to the sending pod.
     Arp,
     /// A neighbor advertisement for an address that is not the pod's.
     Nd,
@@ -24,22 +24,21 @@ pub enum Reason {
     Ra,
     /// An ICMP redirect.
     Redirect,
-    /// A DHCP server's answer.
+    /// A DHCP server reply.
     Dhcp,
-    /// A tunnel packet: to a node from a pod, or from one that is no node.
+    /// A tunnel packet sent to a node by a pod, or by a host that is not a cluster node.
     Tunnel,
-    /// A packet to a port of the nodes' own.
+    /// A packet to a control port that is reserved for traffic between nodes.
     Control,
-    /// Neither IP nor ARP, with a VLAN tag, or with headers that cannot be read.
+    /// A frame that is neither IP nor ARP, has a VLAN tag, or has headers that cannot be parsed.
     Other,
-    /// From one network to another, or between an internal network and the outside.
+    /// Traffic between two pod networks, or between an internal network and external hosts.
     Across,
-    /// A pod's packet on the underlay that is not encrypted and has to be.
+    /// Unencrypted pod traffic on the underlay, in a network that requires encryption.
     Plain,
 }
 
 impl Reason {
-    /// All of them.
     pub const ALL: [Reason; 13] = [
         Reason::Mac,
         Reason::Ipv4,
@@ -56,38 +55,53 @@ impl Reason {
         Reason::Plain,
     ];
 
-    /// Set and chain of this reason.
-    pub(crate) const fn names(self) -> (&'static str, &'static str) {
-        match self {
-            Reason::Mac => ("denied_mac", "deny_mac"),
-            Reason::Ipv4 => ("denied_ipv4", "deny_ipv4"),
-            Reason::Ipv6 => ("denied_ipv6", "deny_ipv6"),
-            Reason::Arp => ("denied_arp", "deny_arp"),
-            Reason::Nd => ("denied_nd", "deny_nd"),
-            Reason::Ra => ("denied_ra", "deny_ra"),
-            Reason::Redirect => ("denied_redirect", "deny_redirect"),
-            Reason::Dhcp => ("denied_dhcp", "deny_dhcp"),
-            Reason::Tunnel => ("denied_tunnel", "deny_tunnel"),
-            Reason::Control => ("denied_control", "deny_control"),
-            Reason::Other => ("denied_other", "deny_other"),
-            Reason::Across => ("denied_across", "deny_across"),
-            Reason::Plain => ("denied_plain", "deny_plain"),
-        }
+    /// Returns the set that counts the packets denied for this reason, by interface.
+    pub fn set(self) -> &'static Set {
+        self.objects().0
     }
 
-    /// The set that counts what was refused for this reason, by interface.
-    pub const fn set(self) -> &'static str {
-        self.names().0
+    pub(crate) fn chain(self) -> &'static str {
+        self.objects().1
+    }
+
+    /// Returns a chain that counts packets per interface and drops them. `interface` selects input or output interface.
+    pub(crate) fn drop_chain(self, name: &'static str, interface: Field) -> Chain {
+        // These are two rules, so that the packet is also dropped when the set is full.
+        Chain::new(name, vec![vec![Statement::Count(self.set().name.clone(), interface)], vec![DROP]])
+    }
+
+    fn objects(self) -> (&'static Set, &'static str) {
+        macro_rules! named {
+            ($name:literal) => {{
+                static SET: Set = Set::counters(concat!("denied_", $name));
+                (&SET, concat!("deny_", $name))
+            }};
+        }
+        match self {
+            Reason::Mac => named!("mac"),
+            Reason::Ipv4 => named!("ipv4"),
+            Reason::Ipv6 => named!("ipv6"),
+            Reason::Arp => named!("arp"),
+            Reason::Nd => named!("nd"),
+            Reason::Ra => named!("ra"),
+            Reason::Redirect => named!("redirect"),
+            Reason::Dhcp => named!("dhcp"),
+            Reason::Tunnel => named!("tunnel"),
+            Reason::Control => named!("control"),
+            Reason::Other => named!("other"),
+            Reason::Across => named!("across"),
+            Reason::Plain => named!("plain"),
+        }
     }
 }
 
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.set().trim_start_matches("denied_"))
+        f.pad(self.chain().trim_start_matches("deny_"))
     }
 }
 
-/// The reasons that a table refuses packets for.
+/// Returns the reasons for which the table of this family can drop packets.
 pub const fn reasons(family: TableFamily) -> &'static [Reason] {
     match family {
         TableFamily::Bridge => &[
@@ -121,5 +135,5 @@ pub const fn reasons(family: TableFamily) -> &'static [Reason] {
 }
 
 pub(crate) fn deny(reason: Reason) -> Statement {
-    Statement::Goto(reason.names().1)
+    goto(reason.chain())
 }

@@ -9,56 +9,47 @@ use std::ops::Deref;
 use serde::Serialize;
 use tartan_model::{Cidr, Family, IfName, Mtu};
 
-/// A route of the main table with our protocol number.
+/// A route in the main routing table, with Tartan's protocol number.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Route {
-    /// The destination.
     pub dst: Cidr,
-    /// The metric as the kernel reports it; see [`Route::usual_metric`].
+    /// The metric as the kernel reports it; see [`Route::default_metric`].
     pub metric: u32,
-    /// Where it leads.
     pub kind: RouteKind,
     /// The preferred source address of traffic that the node itself sends.
     pub source: Option<IpAddr>,
-    /// The largest packet in bytes, where that is less than the link takes. The sender of a larger one is told, also
-    /// when it is forwarded.
+    /// The route's MTU in bytes, if it is lower than the link's. The sender of a larger packet gets an error, even if
+    /// the packet is being forwarded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mtu: Option<Mtu>,
 }
 
-/// Where a route leads.
+/// The target of a route.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
 pub enum RouteKind {
-    /// Straight onto a link (scope link).
-    Link {
-        /// The link.
-        link: IfName,
-    },
-    /// By one or several next hops, each taken to be on its link whatever its address (RTNH_F_ONLINK).
-    Via {
-        /// The next hops.
-        next_hops: NextHops,
-    },
-    /// Nowhere: packets are dropped in silence (RTN_BLACKHOLE).
+    /// A directly connected destination (scope link).
+    Link { link: IfName },
+    /// A route through one or more next hops. Each is treated as on-link, regardless of its address (RTNH_F_ONLINK).
+    Via { next_hops: NextHops },
+    /// A route that silently drops packets (RTN_BLACKHOLE).
     Blackhole,
-    /// By a link of ours, made by another program: a network manager may take the link for a wire. It is never wanted.
+    /// A route that another program added on one of Tartan's links, such as a network manager that mistakes the link
+    /// for a physical interface. It is never part of the desired state.
     Foreign {
-        /// The link.
         link: IfName,
-        /// The protocol number of the program that made it (rtnetlink(7), `rtm_protocol`).
+        /// The protocol number of the program that added the route (rtnetlink(7), `rtm_protocol`).
         protocol: u8,
     },
 }
 
-/// One router that a route leads to.
+/// One gateway of a route.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct NextHop {
-    /// The link.
     pub link: IfName,
-    /// The router's address; that of an IPv4 route may be of IPv6 (RTA_VIA, RFC 8950).
+    /// The gateway's address. An IPv4 route may have an IPv6 gateway (RTA_VIA, RFC 8950).
     pub gateway: IpAddr,
-    /// Its share of the flows, relative to the other next hops of the route.
+    /// This next hop's share of the flows, relative to the route's other next hops.
     pub weight: NonZeroU8,
 }
 
@@ -67,15 +58,26 @@ pub struct NextHop {
 pub struct NextHops(Box<[NextHop]>);
 
 impl Route {
-    /// The metric of a route made without one: 0 for IPv4, 1024 for IPv6 (`IP6_RT_PRIO_USER`).
-    pub const fn usual_metric(family: Family) -> u32 {
+    /// Returns a route with the default metric through one next hop.
+    pub fn via(dst: Cidr, gateway: IpAddr, link: &IfName, source: Option<IpAddr>) -> Route {
+        Route { kind: RouteKind::via(gateway, link.clone()), ..Route::onto(dst, link, source) }
+    }
+
+    /// Returns a route with the default metric directly onto a link.
+    pub fn onto(dst: Cidr, link: &IfName, source: Option<IpAddr>) -> Route {
+        let kind = RouteKind::Link { link: link.clone() };
+        Route { dst, metric: Route::default_metric(dst.family()), kind, source, mtu: None }
+    }
+
+    /// Returns the kernel's default metric: 0 for IPv4, 1024 for IPv6 (`IP6_RT_PRIO_USER`).
+    pub const fn default_metric(family: Family) -> u32 {
         match family {
             Family::Ipv4 => 0,
             Family::Ipv6 => 1024,
         }
     }
 
-    /// Its next hops; none if it leads onto a link or nowhere.
+    /// Returns the next hops. The slice is empty for direct, blackhole and foreign routes.
     pub fn next_hops(&self) -> &[NextHop] {
         match &self.kind {
             RouteKind::Via { next_hops } => next_hops,
@@ -83,7 +85,7 @@ impl Route {
         }
     }
 
-    /// The links that the route leaves by, each once.
+    /// Returns the route's outgoing links, without duplicates.
     pub fn links(&self) -> impl Iterator<Item = &IfName> {
         let direct = match &self.kind {
             RouteKind::Link { link } | RouteKind::Foreign { link, .. } => Some(link),
@@ -93,12 +95,12 @@ impl Route {
         direct.into_iter().chain(by_link.filter_map(|same| Some(&same.first()?.link)))
     }
 
-    /// Whether another program made it.
+    /// Returns true if another program added the route.
     pub fn is_foreign(&self) -> bool {
         matches!(self.kind, RouteKind::Foreign { .. })
     }
 
-    /// Whether the route leaves by a link.
+    /// Returns true if `link` is one of the route's outgoing links.
     pub fn is_on(&self, link: &IfName) -> bool {
         self.links().any(|on| on == link)
     }
@@ -111,21 +113,21 @@ impl Route {
 }
 
 impl RouteKind {
-    /// By a single next hop.
+    /// Returns a route target with a single next hop.
     pub fn via(gateway: IpAddr, link: IfName) -> RouteKind {
         RouteKind::Via { next_hops: NextHop::new(gateway, link).into() }
     }
 }
 
 impl NextHop {
-    /// A next hop of weight 1.
+    /// Returns a next hop with weight 1.
     pub const fn new(gateway: IpAddr, link: IfName) -> NextHop {
         NextHop { link, gateway, weight: NonZeroU8::MIN }
     }
 }
 
 impl NextHops {
-    /// Orders next hops; of equal ones the heaviest counts. None if there are none.
+    /// Sorts the next hops and removes duplicates, keeping the highest weight. Returns `None` if `hops` is empty.
     pub fn new(hops: impl IntoIterator<Item = NextHop>) -> Option<NextHops> {
         let mut hops: Vec<NextHop> = hops.into_iter().collect();
         hops.sort_by(|a, b| {
@@ -154,7 +156,7 @@ impl Deref for NextHops {
     }
 }
 
-/// As `ip route` writes it.
+/// Formats the route in the syntax of `ip route`.
 impl fmt::Display for Route {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = if self.kind == RouteKind::Blackhole { "blackhole " } else { "" };
@@ -174,7 +176,7 @@ impl fmt::Display for Route {
         if let Some(mtu) = self.mtu {
             write!(f, " mtu {mtu}")?;
         }
-        if self.metric != Route::usual_metric(self.dst.family()) {
+        if self.metric != Route::default_metric(self.dst.family()) {
             write!(f, " metric {}", self.metric)?;
         }
         if let several @ [_, _, ..] = self.next_hops() {

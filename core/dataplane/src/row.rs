@@ -1,4 +1,4 @@
-//! Rows: the kernel objects that Tartan makes, each with the key by which the kernel tells it from others.
+//! Rows: the kernel objects that Tartan creates, and the keys that identify them in the kernel.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -7,33 +7,31 @@ use serde::Serialize;
 use tartan_model::{Cidr, IfName, InterfaceAddress, Mac, Mtu, Vni};
 
 use crate::policy::{PolicyKey, PolicyRow};
-use crate::{Element, Parts, Route, XfrmKey, XfrmRow};
+use crate::{Element, Route, Ruleset, XfrmKey, XfrmRow};
 
-/// One kernel object, with every choice made.
+/// A fully specified kernel object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "table", rename_all = "lowercase")]
 pub enum Row {
-    /// What is constant in our nftables.
+    /// The static part of Tartan's nftables ruleset.
     Ruleset(Ruleset),
-    /// An element of one of our sets.
+    /// An element of one of Tartan's nftables sets.
     Element(Element),
-    /// A row of the table of policies.
+    /// An object in the nftables table that enforces network policy.
     Policy(PolicyRow),
-    /// A state or policy of IPsec.
+    /// An IPsec state or policy.
     Xfrm(XfrmRow),
-    /// A kernel setting.
     Sysctl(Sysctl),
-    /// A network interface.
     Link(Link),
-    /// What limits how much leaves by one of our links.
+    /// A bandwidth limit on the traffic that leaves one of Tartan's links.
     Qdisc(Qdisc),
-    /// An address on one of our links.
+    /// An IP address on one of Tartan's links.
     Address(Address),
     /// A forwarding entry of a VXLAN device.
     Fdb(Fdb),
-    /// A MAC address behind a port of a bridge of ours.
+    /// A static forwarding entry of one of Tartan's bridges.
     PortMac(PortMac),
-    /// Where a VXLAN device sends copies of frames for many.
+    /// A destination to which a VXLAN device floods broadcast, multicast and unknown unicast frames.
     Flood(Flood),
     /// A permanent neighbour entry.
     Neighbor(Neighbor),
@@ -41,46 +39,37 @@ pub enum Row {
     Route(Route),
 }
 
-/// What tells a row from all others of the same kernel. The order of the variants is the order of building:
-/// a row depends only on rows of kinds before its own, and on links.
+/// The unique identifier of a kernel object. The variants are in creation order: an object depends only on objects of
+/// earlier variants, and on links.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub enum Key {
-    /// There is one ruleset.
     Ruleset,
-    /// An element is its own key.
     Element(Element),
-    /// A row of the table of policies, by its own key.
     Policy(PolicyKey),
-    /// A state or policy of IPsec, by its own key.
     Xfrm(XfrmKey),
-    /// A setting, by its name.
     Sysctl(SysctlKey),
-    /// A link, by its name.
     Link(IfName),
-    /// A limit, by its link.
     Qdisc(IfName),
-    /// An address, by its link.
     Address(IfName, InterfaceAddress),
-    /// A forwarding entry, by its device and destination.
+    /// The VXLAN device and the destination MAC address.
     Fdb(IfName, Mac),
-    /// A MAC address behind a port, by the bridge.
+    /// The bridge and the destination MAC address.
     PortMac(IfName, Mac),
-    /// A copy of frames for many, by the VXLAN device and the outer destination.
+    /// The VXLAN device and the outer destination address.
     Flood(IfName, IpAddr),
-    /// A neighbour, by its link.
     Neighbor(IfName, IpAddr),
-    /// A route, by its destination and metric.
+    /// The route's destination and metric.
     Route(Cidr, u32),
 }
 
-/// The words for all kinds of rows.
+/// The names of all kinds of kernel objects, as [`Key::table`] returns them.
 pub const TABLES: [&str; 13] = [
     "ruleset", "element", "policy", "xfrm", "sysctl", "link", "qdisc", "address", "fdb", "portmac", "flood",
     "neighbor", "route",
 ];
 
 impl Key {
-    /// The word for its kind.
+    /// Returns the name of the kind of kernel object, such as `route`.
     pub const fn table(&self) -> &'static str {
         match self {
             Key::Ruleset => "ruleset",
@@ -100,36 +89,10 @@ impl Key {
     }
 }
 
-/// The constant part of our nftables ([`crate::ruleset`]).
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Ruleset {
-    /// Whether it is as it was written. What a hand finds and did not write itself is not known to be, and is written
-    /// anew, in one transaction.
-    pub intact: bool,
-    /// The parts that are there, or that shall be; None leaves them as they are, as long as it is not known which are
-    /// needed.
-    pub parts: Option<Parts>,
-    /// Whether plain packets are dropped that have to be encrypted. As long as not all parts are known, this is switched on
-    /// and not off.
-    pub refuses_plain: bool,
-}
-
-impl Ruleset {
-    fn matches(&self, found: &Ruleset) -> bool {
-        let has_parts = match self.parts {
-            Some(_) => self.parts == found.parts && self.refuses_plain == found.refuses_plain,
-            None => found.refuses_plain || !self.refuses_plain,
-        };
-        self.intact == found.intact && has_parts
-    }
-}
-
 /// A kernel setting under `/proc/sys/net`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Sysctl {
-    /// Which.
     pub key: SysctlKey,
-    /// Its value.
     pub value: u32,
 }
 
@@ -137,26 +100,28 @@ pub struct Sysctl {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SysctlKey {
-    /// `net.ipv6.conf.LINK.accept_ra`: 2 keeps a default route from router advertisements while forwarding.
-    /// Sorts before the forwarding switches, so that the route is never lost in between.
+    /// `net.ipv6.conf.LINK.accept_ra`: 2 keeps a default route from router advertisements while forwarding is on. This
+    /// variant sorts before the forwarding sysctls, so it is set first and the route is never lost.
     AcceptRa(IfName),
     /// `net.ipv4.ip_forward`.
     Ipv4Forward,
     /// `net.ipv6.conf.all.forwarding`.
     Ipv6Forward,
-    /// `net.ipv4.conf.LINK.forwarding` of a link of ours. What comes in by a link that has it off is not forwarded,
-    /// whatever `ip_forward` says (net/ipv4/route.c, `ip_route_input_slow`). IPv6 asks only the switch for all links.
+    /// `net.ipv4.conf.LINK.forwarding` of one of Tartan's links. If it is off, packets that arrive on the link are not
+    /// forwarded, regardless of `ip_forward` (net/ipv4/route.c, `ip_route_input_slow`). IPv6 checks only the global
+    /// setting.
     LinkForward(IfName),
-    /// `net.ipv6.conf.LINK.disable_ipv6` of a link of ours.
+    /// `net.ipv6.conf.LINK.disable_ipv6` of one of Tartan's links.
     DisableIpv6(IfName),
-    /// `net.ipv4.conf.LINK.forwarding` of the uplink, by which packets for pods come in as they are.
+    /// `net.ipv4.conf.LINK.forwarding` of the uplink, on which unencapsulated packets for pods arrive.
     UplinkForward(IfName),
-    /// `net.ipv4.conf.LINK.rp_filter` of a tunnel of ours: 2 lets packets in whose answers would go another way.
+    /// `net.ipv4.conf.LINK.rp_filter` of one of Tartan's tunnels: 2 (loose mode) accepts packets whose replies would
+    /// leave through another link.
     LinkRpFilter(IfName),
-    /// The same of the uplink.
+    /// `net.ipv4.conf.LINK.rp_filter` of the uplink.
     UplinkRpFilter(IfName),
-    /// `net.ipv4.conf.LINK.route_localnet` of a link of ours: 1 lets the node reach pods from 127.0.0.1, and takes their answers
-    /// (net/ipv4/route.c, `__mkroute_output` and `ip_route_input_slow`).
+    /// `net.ipv4.conf.LINK.route_localnet` of one of Tartan's links: 1 lets the node reach pods from 127.0.0.1 and
+    /// accept their replies (net/ipv4/route.c, `__mkroute_output` and `ip_route_input_slow`).
     RouteLocalnet(IfName),
     /// `net.netfilter.nf_conntrack_tcp_be_liberal`. Earlier builds set it to 1, and Tartan only restores it.
     TcpBeLiberal,
@@ -183,7 +148,7 @@ pub enum SysctlKey {
 }
 
 impl SysctlKey {
-    /// The path below `/proc/sys`.
+    /// Returns the path relative to `/proc/sys`.
     pub fn path(&self) -> String {
         match self {
             SysctlKey::AcceptRa(link) => format!("net/ipv6/conf/{link}/accept_ra"),
@@ -211,18 +176,19 @@ impl SysctlKey {
         }
     }
 
-    /// The link whose setting it is: it comes and goes with the link.
+    /// Returns the link of a per-link sysctl. Such a sysctl exists only as long as its link does.
     pub fn link(&self) -> Option<&IfName> {
         match self {
             SysctlKey::AcceptRa(link) | SysctlKey::UplinkForward(link) | SysctlKey::UplinkRpFilter(link) => {
                 Some(link)
             }
-            _ => self.on(),
+            _ => self.managed_link(),
         }
     }
 
-    /// The same if that is a link of ours, or the loopback interface, which may hold addresses of ours; the uplink is not.
-    pub fn on(&self) -> Option<&IfName> {
+    /// Returns the link of a per-link sysctl if it is one of Tartan's links or the loopback interface, which may hold
+    /// Tartan's addresses. Returns `None` for the uplink's sysctls.
+    pub fn managed_link(&self) -> Option<&IfName> {
         match self {
             SysctlKey::LinkForward(link)
             | SysctlKey::LinkRpFilter(link)
@@ -248,45 +214,45 @@ impl SysctlKey {
     }
 }
 
-/// A network interface. [`Link::peer`] and [`Link::mac`] of a veth only matter when it is made.
+/// A network interface. For a veth, [`Link::peer`] and [`Link::mac`] matter only at creation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Link {
-    /// Its name.
     pub name: IfName,
-    /// What it is.
     pub kind: LinkKind,
-    /// Its MAC address.
     pub mac: Mac,
-    /// Its MTU in bytes; for a veth that of both ends when it is made, and of this end from then on.
+    /// The MTU in bytes. For a veth, it applies to both ends at creation, and only to this end afterwards.
     pub mtu: Mtu,
-    /// Whether it is administratively up.
+    /// True if the link is administratively up.
     pub up: bool,
-    /// The bridge that it is a port of.
+    /// The bridge to which the link is attached as a port.
     pub master: Option<IfName>,
-    /// Whether connections work whose addresses somebody translates. A bridge then has its frames pass the rules for IP
-    /// packets (`nf_call_iptables`), so that answers are translated back, and the port of one may send a frame back by
-    /// the way that it came (hairpin), so that a pod can reach itself. No other link has this.
+    /// Enables support for NAT between the ports of a bridge. On a bridge, frames traverse the IP netfilter hooks
+    /// (`nf_call_iptables`), so that replies are translated back. On a bridge port, a frame may leave through the port
+    /// on which it arrived (hairpin mode), so that a pod can reach itself. False for all other links.
     pub hairpin_nat: bool,
-    /// Whether it belongs to a segment over all nodes. A port then leads to other nodes: frames from one such port never leave by
-    /// another (isolated), nothing is learned there, the bridge answers ARP and neighbor solicitations for what is known behind it
-    /// (`neigh_suppress`), and it gets all multicast (`mcast_router` 2). The bridge asks its ports for groups (`mcast_querier`).
+    /// True if the link belongs to a layer 2 segment that spans all nodes.
+    ///
+    /// A bridge port with this flag leads to other nodes. It is isolated from other such ports, does not learn MAC
+    /// addresses, and receives all multicast (`mcast_router` 2). The bridge answers ARP and neighbor solicitations for
+    /// known hosts on that port (`neigh_suppress`). A bridge with this flag sends multicast queries (`mcast_querier`).
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub in_segment: bool,
-    /// How long a packet of a stream may be that the kernel cuts only on its way (`gso_max_size`, ip-link(8)), in bytes. None: 64
-    /// KiB, as links are made, and always on the node.
+    /// Maximum size of a GSO packet in bytes (`gso_max_size`, ip-link(8)). `None` means the kernel's default of 64 KiB,
+    /// which links in the node's namespace always use.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gso_max_size: Option<u32>,
-    /// The mark that makes it ours beside its name, and a word for people (`ip link` shows it): begins with `tartan`.
+    /// The description that `ip link` shows. It begins with `tartan`, and together with the name it marks the link as
+    /// Tartan's.
     pub alias: Box<str>,
-    /// The other end of a veth to be made; None where it is only compared.
+    /// The other end of a veth that is to be created. `None` if the link is only used for comparison.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer: Option<Box<Peer>>,
 }
 
 impl Link {
-    /// Whether it could be made if it was not there: a veth only goes together with its other end, and a TUN or TAP device with
+    /// Returns true if a step can create this link. A veth needs its peer, and a TUN or TAP device is created only by
     /// the program that reads its packets.
-    pub fn can_be_made(&self) -> bool {
+    pub fn can_be_created(&self) -> bool {
         match self.kind {
             LinkKind::Veth => self.peer.is_some(),
             LinkKind::Tun => false,
@@ -294,64 +260,61 @@ impl Link {
         }
     }
 
-    /// The same once the bridge that it was a port of is gone.
+    /// Returns the link as it is after its bridge has been deleted.
     pub(crate) fn released(&self) -> Link {
         Link { master: None, hairpin_nat: false, in_segment: false, ..self.clone() }
     }
 
-    /// Whether what the kernel has is what is wanted: all but the other end, which cannot be seen from here.
+    /// Returns true if the links are equal except for the veth peer, which is not visible from this namespace.
     pub fn matches(&self, other: &Link) -> bool {
         Link { peer: None, ..self.clone() } == Link { peer: None, ..other.clone() }
     }
 }
 
-/// What a link is, with all that cannot be changed once it is made.
+/// The type of a link, with the attributes that cannot be changed after creation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
 pub enum LinkKind {
-    /// A VXLAN device without a lower device, learning off.
+    /// A VXLAN device without a lower device, and with MAC learning disabled.
     Vxlan {
-        /// The network identifier.
         vni: Vni,
         /// The outer source address; its family is that of the underlay.
         local: IpAddr,
-        /// The UDP port, outer destination.
+        /// The outer UDP destination port.
         port: u16,
     },
-    /// A bridge.
     Bridge,
     /// One end of a veth pair.
     Veth,
-    /// A TUN or TAP device, whose packets or frames a program reads (Documentation/networking/tuntap.rst). A TUN device has no MAC
-    /// address, which reads as zeros.
+    /// A TUN or TAP device, whose packets or frames a program reads (Documentation/networking/tuntap.rst).
+    /// A TUN device has no MAC address, which reads as zeros.
     Tun,
 }
 
-/// The other end of a veth that is to be made.
+/// The other end of a veth pair that is to be created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Peer {
-    /// The namespace that it goes to.
+    /// The network namespace in which this end is created.
     pub netns: NetnsToken,
-    /// Its name there.
+    /// The interface name in that namespace.
     pub name: IfName,
-    /// Its MAC address.
     pub mac: Mac,
 }
 
-/// Stands for a network namespace whose descriptor the kernel driver holds.
+/// A handle for a network namespace whose file descriptor is held by Tartan's kernel driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct NetnsToken(pub u64);
 
-/// Limits how much leaves by a link of ours: its root qdisc, a token bucket filter (tc-tbf(8)) with a handle of ours.
+/// A bandwidth limit on the traffic that leaves one of Tartan's links. It is the link's root qdisc, a token bucket
+/// filter (tc-tbf(8)) with Tartan's handle.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Qdisc {
-    /// The link.
     pub link: IfName,
-    /// Bytes a second.
+    /// The rate in bytes per second.
     pub rate: u64,
-    /// For how long at most a pause is made up for afterwards, all at once: in units of 64 ns, which the kernel counts by.
+    /// The bucket size, given as the time to send a full burst at `rate`, in kernel ticks of 64 ns.
     pub burst: u32,
-    /// How many bytes may wait; what is more is dropped.
+    /// Maximum number of queued bytes. Excess packets are dropped.
     pub limit: u32,
 }
 
@@ -360,31 +323,28 @@ impl Qdisc {
     pub const TICK: u64 = 64;
 }
 
-/// An address on a link of ours, or, with our protocol number, on a node's loopback interface. IPv6 addresses skip duplicate
-/// address detection (IFA_F_NODAD): it costs 1.8 s, and addresses are given out once by construction.
+/// An address on one of Tartan's links, or on the node's loopback interface with Tartan's protocol number. IPv6
+/// addresses skip duplicate address detection (IFA_F_NODAD), because it takes 1.8 s and no address is allocated twice.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Address {
-    /// The link.
     pub link: IfName,
-    /// The address and the length of its network.
+    /// The address and its prefix length.
     pub address: InterfaceAddress,
-    /// How far it is valid.
     pub scope: Scope,
 }
 
-/// How far an address is valid (rtnetlink(7), `ifa_scope`). The kernel derives that of an IPv6 address from the address.
+/// The scope of an address (rtnetlink(7), `ifa_scope`). For IPv6, the kernel derives the scope from the address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Scope {
-    /// Everywhere.
     Global,
-    /// On this link only, so never chosen as a source for traffic that leaves it.
+    /// Valid only on this link, so never chosen as the source address for traffic on other links.
     Link,
-    /// On this node only, so never chosen as a source for traffic to others, on this link or not.
+    /// Valid only on this node, so never chosen as the source address for traffic to other hosts.
     Host,
 }
 
-/// An entry of a VXLAN device's forwarding database: frames to this MAC go to this underlay address. Permanent.
+/// A permanent entry in a VXLAN device's forwarding database: frames for `mac` go to the underlay address `dst`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Fdb {
     /// The VXLAN device.
@@ -398,16 +358,14 @@ pub struct Fdb {
 /// A static entry of a bridge's forwarding database: frames to this MAC address leave by this port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PortMac {
-    /// The bridge.
     pub bridge: IfName,
-    /// The destination.
     pub mac: Mac,
-    /// The port, a link of ours.
+    /// The bridge port, which is one of Tartan's links.
     pub port: IfName,
 }
 
-/// An entry of a VXLAN device for frames to many, and to MAC addresses without an entry of their own: one copy goes to this underlay
-/// address. Permanent.
+/// A permanent flood entry of a VXLAN device. The underlay address `dst` gets a copy of each broadcast, multicast and
+/// unknown unicast frame.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Flood {
     /// The VXLAN device.
@@ -416,19 +374,15 @@ pub struct Flood {
     pub dst: IpAddr,
 }
 
-/// A permanent neighbour entry with our protocol number.
+/// A permanent neighbor entry with Tartan's protocol number.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Neighbor {
-    /// The link.
     pub link: IfName,
-    /// The neighbour's address.
     pub address: IpAddr,
-    /// The neighbour's MAC.
     pub mac: Mac,
 }
 
 impl Row {
-    /// The key of this row.
     pub fn key(&self) -> Key {
         match self {
             Row::Ruleset(_) => Key::Ruleset,
@@ -447,12 +401,13 @@ impl Row {
         }
     }
 
-    /// The links that this row is on: without them the kernel removes it. Only a route with several next hops has more
-    /// than one, and a MAC address behind a port, which is on the bridge and on the port. Nftables, IPsec, links, settings of the
-    /// node and blackholes have none.
-    pub fn on(&self) -> impl Iterator<Item = &IfName> {
+    /// Returns the links that this kernel object depends on. The kernel removes it when they are deleted.
+    ///
+    /// Only multipath routes and bridge forwarding entries (bridge and port) have more than one link. Nftables objects,
+    /// IPsec objects, links, node-wide sysctls and blackhole routes have none.
+    pub fn links(&self) -> impl Iterator<Item = &IfName> {
         let (link, port, route) = match self {
-            Row::Sysctl(row) => (row.key.on(), None, None),
+            Row::Sysctl(row) => (row.key.managed_link(), None, None),
             Row::Ruleset(_) | Row::Element(_) | Row::Policy(_) | Row::Xfrm(_) | Row::Link(_) => {
                 (None, None, None)
             }
@@ -467,12 +422,12 @@ impl Row {
         link.into_iter().chain(port).chain(route.into_iter().flat_map(Route::links))
     }
 
-    /// Whether this row is on a link.
+    /// Returns true if this kernel object depends on `link`.
     pub fn is_on(&self, link: &IfName) -> bool {
-        self.on().any(|on| on == link)
+        self.links().any(|on| on == link)
     }
 
-    /// Whether a kernel that reports `found` has what this row wants.
+    /// Returns true if the observed kernel object `found` satisfies this desired one.
     pub fn matches(&self, found: &Row) -> bool {
         match (self, found) {
             (Row::Link(want), Row::Link(found)) => want.matches(found),
@@ -500,19 +455,6 @@ impl fmt::Display for Row {
             Row::Neighbor(row) => write!(f, "neighbor {} lladdr {} dev {}", row.address, row.mac, row.link),
             Row::Route(row) => row.fmt(f),
         }
-    }
-}
-
-impl fmt::Display for Ruleset {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Parts { masquerade, isolation: apart, judged, host_ports, .. } = self.parts.unwrap_or_default();
-        write!(f, "ruleset tartan")?;
-        write!(f, "{}", if masquerade { " with masquerade" } else { "" })?;
-        write!(f, "{}", if apart { " with network isolation" } else { "" })?;
-        write!(f, "{}", if judged { " with bridge filtering" } else { "" })?;
-        write!(f, "{}", if host_ports { " with host ports" } else { "" })?;
-        write!(f, "{}", if self.refuses_plain { " dropping unencrypted packets" } else { "" })?;
-        write!(f, "{}", if self.intact { "" } else { " modified by another program" })
     }
 }
 

@@ -1,4 +1,4 @@
-//! Rows by key, in the order of building.
+//! A set of kernel objects, indexed by key and sorted in creation order.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -12,25 +12,22 @@ use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac};
 use crate::policy::{PeerSetId, PolicyKey, PolicyRow};
 use crate::{Address, Key, Link, Row, SysctlKey, XfrmKey, XfrmRow};
 
-/// Rows by key: what is wanted, or what there is.
+/// A set of desired or observed kernel objects, indexed by key.
 ///
-/// Thousands of peers make tens of thousands of rows, and almost all that are wanted are there: such a row is kept once
-/// ([`Rows::share`]).
+/// Thousands of peers need tens of thousands of objects, and almost every desired object is also observed. To save
+/// memory, the two sets share one copy of such an object ([`Rows::share`]).
 #[derive(Debug, Clone, Default)]
 pub struct Rows(BTreeSet<Keyed>);
 
-/// A row together with its key, kept once for all who have it. Two compare as their keys do, whatever else differs, so that
-/// sets find rows by key.
+/// A reference-counted kernel object with its key. Comparisons use only the key, so that sets can look it up.
 #[derive(Debug, Clone)]
 pub struct Keyed(Arc<(Key, Row)>);
 
 impl Keyed {
-    /// A row that nobody else has yet.
     pub fn new(row: Row) -> Keyed {
         Keyed(Arc::new((row.key(), row)))
     }
 
-    /// The row's key.
     pub fn key(&self) -> &Key {
         &self.0.0
     }
@@ -75,32 +72,30 @@ impl Ord for Keyed {
 }
 
 impl Rows {
-    /// Puts a row in, and gives back the one it replaces.
+    /// Inserts a kernel object, and returns the one that it replaces.
     pub fn insert(&mut self, row: Row) -> Option<Keyed> {
         self.put(Keyed::new(row))
     }
 
-    /// Puts a row in that others may have too, and gives back the one it replaces.
+    /// Inserts a kernel object that may be shared with other sets, and returns the one that it replaces.
     pub fn put(&mut self, row: Keyed) -> Option<Keyed> {
         self.0.replace(row)
     }
 
-    /// Takes a row out.
     pub fn remove(&mut self, key: &Key) -> Option<Keyed> {
         self.0.take(key)
     }
 
-    /// The row with this key.
     pub fn get(&self, key: &Key) -> Option<&Row> {
         self.0.get(key).map(Deref::deref)
     }
 
-    /// The row of this key that is equal in all else, too.
+    /// Returns the stored kernel object if both its key and its contents equal those of `row`.
     pub fn equal(&self, row: &Keyed) -> Option<&Keyed> {
         self.0.get(row.key()).filter(|here| ***here == **row)
     }
 
-    /// Keeps the row of this key together with others, if theirs is equal.
+    /// Shares the memory of the kernel object at `key` with `others`, if both sets have an equal object there.
     pub fn share(&mut self, key: &Key, others: &Rows) {
         let Some((own, other)) = self.0.get(key).zip(others.0.get(key)) else { return };
         if !Arc::ptr_eq(&own.0, &other.0) && **own == **other {
@@ -108,7 +103,6 @@ impl Rows {
         }
     }
 
-    /// The link of this name.
     pub fn link(&self, name: &IfName) -> Option<&Link> {
         match self.get(&Key::Link(name.clone())) {
             Some(Row::Link(link)) => Some(link),
@@ -116,27 +110,27 @@ impl Rows {
         }
     }
 
-    /// All rows in the order of their keys, which is the order of building.
+    /// Returns all kernel objects in key order, which is also the creation order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Row> {
         self.0.iter().map(Deref::deref)
     }
 
-    /// All keys in order.
+    /// Returns all keys in order.
     pub fn keys(&self) -> impl DoubleEndedIterator<Item = &Key> {
         self.0.iter().map(Keyed::key)
     }
 
-    /// All rows with their keys, in order.
+    /// Returns all kernel objects with their keys, in key order.
     pub(crate) fn entries(&self) -> impl Iterator<Item = (&Key, &Row)> {
         self.0.iter().map(Keyed::entry)
     }
 
-    /// The same from this key on.
+    /// Returns the kernel objects with their keys, starting at the key `first`.
     fn entries_from(&self, first: Key) -> impl Iterator<Item = (&Key, &Row)> {
         self.0.range::<Key, _>(first..).map(Keyed::entry)
     }
 
-    /// The rows that are not among others as they are here, in order. Both are walked through once.
+    /// Returns the kernel objects that have no match in `others`, in key order. Makes one pass over each set.
     pub fn missing_from<'a>(&'a self, others: &'a Rows) -> impl Iterator<Item = &'a Row> {
         let mut others = others.entries().peekable();
         self.entries().filter_map(move |(key, row)| {
@@ -147,17 +141,17 @@ impl Rows {
         })
     }
 
-    /// The keys of the settings, the limit, addresses, forwarding entries and neighbours on a link, without a search through
-    /// all rows. MAC addresses behind a port are found by their bridge.
+    /// Returns the keys of a link's sysctls, qdisc, addresses, forwarding entries and neighbors, without a full scan. A
+    /// bridge's forwarding entries are listed for the bridge, not for the port.
     pub fn keys_on<'a>(&'a self, link: &'a IfName) -> impl Iterator<Item = &'a Key> {
-        let nowhere = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+        let unspecified = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
         let starts = [
             Some(Key::Qdisc(link.clone())),
-            InterfaceAddress::new(nowhere, 0).map(|least| Key::Address(link.clone(), least)),
+            InterfaceAddress::new(unspecified, 0).map(|least| Key::Address(link.clone(), least)),
             Some(Key::Fdb(link.clone(), Mac::from_bytes([0; 6]))),
             Some(Key::PortMac(link.clone(), Mac::from_bytes([0; 6]))),
-            Some(Key::Flood(link.clone(), nowhere)),
-            Some(Key::Neighbor(link.clone(), nowhere)),
+            Some(Key::Flood(link.clone(), unspecified)),
+            Some(Key::Neighbor(link.clone(), unspecified)),
         ];
         let settings = [
             SysctlKey::LinkForward,
@@ -173,27 +167,27 @@ impl Rows {
             let table = std::mem::discriminant(&start);
             let rows = self.entries_from(start);
             rows.take_while(move |(key, row)| {
-                std::mem::discriminant(*key) == table && row.on().next() == Some(link)
+                std::mem::discriminant(*key) == table && row.links().next() == Some(link)
             })
         });
         settings.chain(others.map(|(key, _)| key))
     }
 
-    /// All addresses, without a search through all rows.
+    /// Returns all addresses, without a full scan.
     pub(crate) fn addresses(&self) -> impl Iterator<Item = &Address> {
         let least = InterfaceAddress::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
         let rows = least.into_iter().flat_map(|least| self.entries_from(Key::Address(IfName::LEAST, least)));
         rows.map_while(|(_, row)| if let Row::Address(address) = row { Some(address) } else { None })
     }
 
-    /// The keys of the routes over a link; takes a search through all routes.
+    /// Returns the keys of the routes through `link`. Scans all routes.
     pub(crate) fn route_keys_on<'a>(&'a self, link: &'a IfName) -> impl Iterator<Item = &'a Key> {
         let first = Cidr::everything(Family::Ipv4);
         let routes = self.entries_from(Key::Route(first, 0)).filter(move |(_, row)| row.is_on(link));
         routes.map(|(key, _)| key)
     }
 
-    /// The keys of the MAC addresses behind a port; takes a search through those of all ports.
+    /// Returns the keys of the bridge forwarding entries that point to `port`. Scans the entries of all ports.
     pub(crate) fn port_mac_keys_at<'a>(&'a self, port: &'a IfName) -> impl Iterator<Item = &'a Key> {
         let first = Key::PortMac(IfName::LEAST, Mac::from_bytes([0; 6]));
         let all = self.entries_from(first).map_while(|(key, row)| match row {
@@ -203,28 +197,28 @@ impl Rows {
         all.filter(move |(_, row)| row.port == *port).map(|(key, _)| key)
     }
 
-    /// The keys of all elements, without a search through all rows.
+    /// Returns the keys of all nftables set elements, without a full scan.
     pub(crate) fn element_keys(&self) -> impl Iterator<Item = &Key> {
         let rows = self.0.range::<Key, _>((Bound::Excluded(Key::Ruleset), Bound::Unbounded));
         rows.map(Keyed::key).take_while(|key| matches!(key, Key::Element(_)))
     }
 
-    /// The keys of the whole table of policies, in order.
+    /// Returns the keys of all objects in the nftables policy table, in order.
     pub fn policy_keys(&self) -> impl Iterator<Item = &Key> {
         let rows = self.entries_from(Key::Policy(PolicyKey::Table));
         rows.map(|(key, _)| key).take_while(|key| matches!(key, Key::Policy(_)))
     }
 
-    /// The keys of the members of remotes.
-    pub fn member_keys(&self, remotes: PeerSetId) -> impl Iterator<Item = &Key> {
+    /// Returns the keys of the single addresses in a map from peers to policy verdicts.
+    pub fn peer_set_entry_keys(&self, peer_set: PeerSetId) -> impl Iterator<Item = &Key> {
         let least = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
-        let rows = self.entries_from(Key::Policy(PolicyKey::PeerSetEntry(remotes, least)));
+        let rows = self.entries_from(Key::Policy(PolicyKey::PeerSetEntry(peer_set, least)));
         rows.map(|(key, _)| key).take_while(
-            move |key| matches!(key, Key::Policy(PolicyKey::PeerSetEntry(of, _)) if *of == remotes),
+            move |key| matches!(key, Key::Policy(PolicyKey::PeerSetEntry(of, _)) if *of == peer_set),
         )
     }
 
-    /// The row of the table of policies with this key.
+    /// Returns the object in the nftables policy table with this key.
     pub fn policy(&self, key: PolicyKey) -> Option<&PolicyRow> {
         match self.get(&Key::Policy(key)) {
             Some(Row::Policy(row)) => Some(row),
@@ -232,30 +226,27 @@ impl Rows {
         }
     }
 
-    /// All rows of the table of policies, in order.
+    /// Returns all objects in the nftables policy table, in key order.
     pub fn policies(&self) -> impl Iterator<Item = &PolicyRow> {
         let rows = self.entries_from(Key::Policy(PolicyKey::Table));
         rows.map_while(|(_, row)| if let Row::Policy(row) = row { Some(row) } else { None })
     }
 
-    /// All states and policies of IPsec, in order.
+    /// Returns all IPsec states and policies, in key order.
     pub fn xfrm(&self) -> impl Iterator<Item = &XfrmRow> {
         let least = XfrmKey::State(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
         let rows = self.entries_from(Key::Xfrm(least));
         rows.map_while(|(_, row)| if let Row::Xfrm(row) = row { Some(row) } else { None })
     }
 
-    /// Keeps the rows that the test accepts.
     pub fn retain(&mut self, mut keep: impl FnMut(&Row) -> bool) {
         self.0.retain(|row| keep(row));
     }
 
-    /// How many rows there are.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -295,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_that_two_have_just_so_is_kept_once() {
+    fn share_deduplicates_only_equal_rows() {
         let want = Rows::from_iter([fdb("192.0.2.1")]);
         let key = fdb("192.0.2.1").key();
         let is_shared = |have: &Rows| std::ptr::eq(want.get(&key).unwrap(), have.get(&key).unwrap());
@@ -312,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_replaces_the_one_with_its_key() {
+    fn insert_replaces_the_row_with_the_same_key() {
         let setting = |value| Row::Sysctl(Sysctl { key: SysctlKey::Ipv4Forward, value });
         let mut rows = Rows::from_iter([setting(0), setting(1)]);
         assert_eq!(rows.insert(setting(2)).as_deref(), Some(&setting(1)));

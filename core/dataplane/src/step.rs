@@ -1,4 +1,4 @@
-//! Steps: what can be done to a kernel, one row at a time.
+//! Steps: changes to the kernel, one object at a time.
 
 use std::fmt;
 
@@ -8,31 +8,28 @@ use thiserror::Error;
 use crate::nftables::TableFamily;
 use crate::{Key, Row};
 
-/// One change of one kernel object. Each can be taken again without harm.
+/// A change to one kernel object. It is safe to repeat a step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "do", rename_all = "lowercase")]
 pub enum Step {
-    /// Make what is not there.
-    Create {
-        /// The row to make.
-        row: Row,
-    },
-    /// Make what is there, and ours, what it should be, in place.
+    /// Creates a missing object.
+    Create { row: Row },
+    /// Updates one of Tartan's objects in place.
     Change {
-        /// The row as the kernel has it.
+        /// The kernel object as it was observed.
         from: Row,
-        /// The row to be.
+        /// The kernel object as it must become.
         to: Row,
     },
-    /// Take away what is there, and ours.
+    /// Deletes one of Tartan's objects.
     Remove {
-        /// The row as the kernel has it.
+        /// The kernel object as it was observed.
         row: Row,
     },
 }
 
 impl Step {
-    /// The key of the object that the step touches.
+    /// Returns the key of the object that the step changes.
     pub fn key(&self) -> Key {
         match self {
             Step::Create { row } | Step::Remove { row } | Step::Change { to: row, .. } => row.key(),
@@ -50,55 +47,52 @@ impl fmt::Display for Step {
     }
 }
 
-/// Why a kernel did not take a step.
+/// The reason why the kernel rejected a step.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Error)]
 pub enum StepError {
-    /// Something has its name, address or destination (EEXIST).
+    /// Another object has the same name, address or destination (EEXIST).
     #[error("it already exists and was not created by tartan: remove it, or change the network")]
     Exists,
-    /// Another VXLAN device has its VNI and port (EEXIST).
+    /// Another VXLAN device has the same VNI and port (EEXIST).
     #[error(
         "another VXLAN device has this VNI and port, and was not created by tartan: remove it, or give the network \
          another VNI or port"
     )]
     SameTunnel,
-    /// Another program has the UDP port of a VXLAN device (EADDRINUSE).
+    /// Another program is using the VXLAN device's UDP port (EADDRINUSE).
     #[error(
         "another program is using the VXLAN UDP port on this node: stop it, or give the network another port \
          (spec.vxlan.port)"
     )]
     PortTaken,
-    /// The kernel does not know this kind of link, and finds no module that does (EOPNOTSUPP).
+    /// The kernel does not support this link type, and cannot load a module for it (EOPNOTSUPP).
     #[error(
         "this kernel lacks the module {module}: install the package that has it (on Ubuntu \
          linux-modules-extra-$(uname -r)), or reboot if the kernel was just upgraded"
     )]
-    NoModule {
-        /// The module.
-        module: &'static str,
-    },
+    NoModule { module: &'static str },
     /// The kernel was built without an nftables family.
     #[error("this kernel lacks {} (the nftables family {}), which {}", .0.kernel_option(), .0.as_str(), needed_by(*.0))]
     NoTableFamily(TableFamily),
-    /// The object is one of IPv6, which the kernel was started without.
+    /// The object needs IPv6, but the kernel was booted with IPv6 disabled.
     #[error(
         "this node's kernel has no IPv6, and a network has IPv6 pools: reboot without ipv6.disable=1, or remove \
          these pools from the network"
     )]
     NoIpv6,
-    /// The link that the object stands on is not there (ENODEV), or it is there and not of the right kind (EINVAL, EOPNOTSUPP).
+    /// The object's link does not exist (ENODEV), or has the wrong type (EINVAL, EOPNOTSUPP).
     #[error("the interface does not exist or has the wrong type")]
     NoLink,
-    /// The link that the object stands on is down (ENETDOWN), or a source address is not there (EINVAL).
+    /// The object's link is down (ENETDOWN), or its source address is not assigned (EINVAL).
     #[error("the interface is down or does not have the required address")]
     NotReady,
-    /// The object to be changed or removed is gone; removing it again is no error.
+    /// The object no longer exists. This is not an error for a step that removes it.
     #[error("it no longer exists")]
     Gone,
-    /// The namespace that an interface should go to is gone.
+    /// The target network namespace of an interface no longer exists.
     #[error("the pod's network namespace no longer exists")]
     NoNamespace,
-    /// Our nftables, or the set that an element belongs to, are not there (ENOENT).
+    /// Tartan's nftables table, or the set that an element belongs to, does not exist (ENOENT).
     #[error("tartan's nftables table is missing")]
     NoRuleset,
     /// Another program has an IPsec policy with the same selector (EEXIST).
@@ -106,16 +100,16 @@ pub enum StepError {
         "another program has an IPsec policy for packets between these nodes: remove it (ip xfrm policy), or set encryption to off"
     )]
     SameXfrmPolicy,
-    /// The kernel has no ESP for this address family, or not the cipher (EPROTONOSUPPORT, ENOSYS, ENOENT).
+    /// The kernel does not support ESP for this address family, or lacks the cipher (EPROTONOSUPPORT, ENOSYS, ENOENT).
     #[error(
         "this kernel does not support IPsec: {lacks}; it needs the modules xfrm_user, esp4, esp6 and gcm, which may be blocked on \
          purpose against vulnerabilities"
     )]
     NoEsp {
-        /// What it says that it lacks.
+        /// The kernel's description of the missing feature.
         lacks: String,
     },
-    /// Any other answer of the kernel.
+    /// Any other error from the kernel.
     #[error("the kernel refused: {text} (errno {errno})")]
     Kernel {
         /// The error number (errno(3)).

@@ -1,25 +1,36 @@
 //! Tags stray frames, so that the policy table can evaluate them for each receiver.
 //!
-//! A stray frame leaves a bridge by a pod's port without being addressed to that pod: it is a broadcast or multicast frame, or
-//! carries an address that the pod has given itself. Its destination address does not identify the receiver, and the IP hooks
-//! only see the bridge, not the port. So the bridge's `forward` hook, which runs once for each port, writes a tag for the port
-//! into the packet's priority. No other field of 32 bits is free: most of the packet mark belongs to other programs.
+//! A stray frame leaves a bridge by a pod's port without being addressed to that pod: it is a broadcast or multicast
+//! frame, or carries an address that the pod has given itself. Its destination address does not identify the receiver,
+//! and the IP hooks only see the bridge, not the port. So the bridge's `forward` hook, which runs once for each port,
+//! writes a tag for the port into the packet's priority. No other field of 32 bits is free: most of the packet mark
+//! belongs to other programs.
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use crate::chain::{BROADCAST, DEVICES, MULTICAST, PRIORITY, base, is};
-use crate::nftables::{BaseKind, Chain, Field, Holds, Hook, KeyType, Rule, Set, Statement};
+use tartan_model::Family;
 
-/// The bit of the packet mark that a stray frame has while its priority is a tag.
-pub const STRAY: u32 = 0x1000_0000;
+use crate::antispoof::{SOURCES, is_frame_of};
+use crate::by_family;
+use crate::nftables::KeyType::{Address, IfName};
+use crate::nftables::{
+    ACCEPT, BROADCAST, ByFamily, Chain, DEVICES, Data, Field, Hook, MULTICAST, Rule, Set, Statement, is,
+    is_not,
+};
+use crate::reserved::mark::STRAY;
+use crate::reserved::priority::GUARDS;
 
-/// The tag of tunnel ports. The nodes behind them evaluate the frame for their own pods.
+/// Maps a bridge port to the tag for the IP frames that leave through it without being addressed to its pod.
+pub static RECEIVERS: ByFamily =
+    by_family!("receivers", |name, F| Set::new(name, &[IfName]).with(Data::Values(&[Address(Family::Ipv4)])));
+
+/// The tag for frames that leave through a tunnel port. The receiving nodes apply their own pods' policies to them.
 pub const TUNNEL_TAG: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 0);
 
-/// Returns the tag of the pod that has this address.
+/// Returns the tag that identifies the pod with this address as a frame's receiver.
 ///
-/// Tags are in 232.0.0.0/5, so that they fit the IPv4 sets of the policy table and are never a pod's address. Addresses that share
-/// all but their last 27 bits have different tags. Other bits are mixed in, so that two pools rarely collide.
+/// Tags are in 232.0.0.0/5, so that they fit the IPv4 sets of the policy table and are never a pod's address. Addresses
+/// that differ only in their last 27 bits never share a tag. The higher bits are hashed, so two pools rarely collide.
 pub fn receiver_tag(address: IpAddr) -> Ipv4Addr {
     const BITS: u32 = 27;
     const MASK: u128 = (1 << BITS) - 1;
@@ -33,35 +44,24 @@ pub fn receiver_tag(address: IpAddr) -> Ipv4Addr {
     Ipv4Addr::from_bits(0xe800_0000 | ((bits ^ prefix) & MASK) as u32)
 }
 
-/// Maps from a bridge's ports to their tags, for IPv4 and for IPv6 packets.
-pub(crate) fn sets() -> [Set; 2] {
-    let map = |name| Set { name, key: vec![KeyType::IfName], holds: Holds::Values(&[KeyType::Ipv4]) };
-    [map("receivers_ipv4"), map("receivers_ipv6")]
-}
-
-/// The chain that tags frames before the IP hooks see them.
+/// Returns the chain that tags frames with their receiver before the IP hooks see them.
 pub(crate) fn chain() -> Chain {
-    let is_unicast = [BROADCAST, MULTICAST].map(|kind| Statement::Not(Field::PacketType, kind.into()));
-    let into_tunnel = [is(Field::Oifname, DEVICES)].into_iter().chain(is_unicast).chain([Statement::Accept]);
-    let of_family = |ether_type: &'static [u8], own, destination, receivers| {
-        let is_family = || is(Field::EtherType, ether_type);
-        let is_own = Statement::In(own, vec![Field::Oifname, Field::EtherDestination, destination]);
-        [
-            vec![is_family(), is_own, Statement::Accept],
-            vec![
-                is_family(),
-                Statement::SetPriority(receivers, vec![Field::Oifname]),
-                Statement::Mark(STRAY),
-            ],
-        ]
-    };
-    let mut rules = vec![into_tunnel.collect()];
-    rules.extend(of_family(&[0x08, 0x00], "sources_ipv4", Field::Ipv4Destination, "receivers_ipv4"));
-    rules.extend(of_family(&[0x86, 0xdd], "sources_ipv6", Field::Ipv6Destination, "receivers_ipv6"));
-    base("strays", BaseKind::Filter, Hook::Forward, PRIORITY, rules)
+    let [no_broadcast, no_multicast] = [BROADCAST, MULTICAST].map(|kind| is_not(Field::PacketType, kind));
+    let mut rules = vec![vec![is(Field::Oifname, DEVICES), no_broadcast, no_multicast, ACCEPT]];
+    for family in Family::ALL {
+        let is_addressed =
+            SOURCES[family].contains([Field::Oifname, Field::EtherDestination, Field::Destination(family)]);
+        let tag = Statement::SetPriority(RECEIVERS[family].name.clone(), vec![Field::Oifname]);
+        rules.extend([
+            vec![is_frame_of(family), is_addressed, ACCEPT],
+            vec![is_frame_of(family), tag, Statement::Mark(STRAY)],
+        ]);
+    }
+    Chain::filter("strays", Hook::Forward, GUARDS, rules)
 }
 
-/// The rule that removes the tag after the IP hooks. Frames from pods and tunnels had priority 0 before.
+/// Returns the rule that removes the receiver's tag after the IP hooks. It resets the packet priority to 0, which is
+/// the original value for frames from pods and tunnels.
 pub(crate) fn untag() -> Rule {
     vec![Statement::Marked(STRAY), Statement::Unmark(STRAY), Statement::ClearPriority]
 }

@@ -11,18 +11,18 @@ pub struct TrackedConnection {
     pub id: u64,
     /// The IP protocol number.
     pub protocol: u8,
-    /// The client and the server as the first packet named them.
+    /// The client and server addresses in the first packet, before NAT.
     pub original: [SocketAddr; 2],
     /// The client and the server after NAT.
     pub translated: [SocketAddr; 2],
-    /// In microseconds since 1970. `None` if the entry has no timestamps.
+    /// The start time in microseconds since the Unix epoch. `None` if the entry has no timestamps.
     pub start_us: Option<u64>,
-    /// In microseconds since 1970. `None` while the connection is open.
+    /// The end time in microseconds since the Unix epoch. `None` while the connection is open.
     pub end_us: Option<u64>,
     /// True if the server has sent a packet.
     pub is_answered: bool,
-    /// The policy epoch in which the connection was last allowed.
+    /// The generation of the policies in which the connection was last allowed.
     pub allowed_in: Option<Epoch>,
-    /// The IP bytes from the client and from the server. `None` if they were not counted.
+    /// The bytes sent by the client and by the server, including IP headers. `None` if they were not counted.
     pub bytes: Option<[u64; 2]>,
 }

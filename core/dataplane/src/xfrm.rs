@@ -1,31 +1,31 @@
-//! IPsec between nodes as rows: XFRM states and policies (ip-xfrm(8)).
+//! IPsec between nodes: XFRM states and policies (ip-xfrm(8)).
 //!
-//! A state holds the key for one direction between two nodes. A policy has the kernel encrypt what a tunnel of this node
-//! sends to a peer. It names two addresses and a UDP port and nothing else, so that SSH and the cluster's store never
-//! depend on it.
+//! A state holds the key for one direction between two nodes. A policy makes the kernel encrypt the tunnel traffic from
+//! this node to a peer. It matches only two addresses and a UDP port, so that SSH and access to the cluster's store
+//! never depend on IPsec.
 
 use std::fmt;
 use std::net::IpAddr;
 
 use serde::Serialize;
 
-/// The request id of our states and policies, by which they are known as ours (`reqid` of ip-xfrm(8)).
+/// The request ID that marks IPsec states and policies as Tartan's (`reqid` in ip-xfrm(8)).
 pub const XFRM_REQID: u32 = 0x7a71_0001;
 
 /// The lowest SPI that may be used (RFC 4303, section 2.1).
-pub(crate) const LEAST_SPI: u32 = 256;
+pub(crate) const MIN_SPI: u32 = 256;
 
-/// A key of AES-256-GCM for ESP: 32 bytes of key and 4 of salt (RFC 4106, section 8.1). Nothing prints or serializes it.
+/// An AES-256-GCM key for ESP: 32 bytes of key and 4 bytes of salt (RFC 4106, section 8.1). It is never printed or
+/// serialized.
 #[derive(Clone, PartialEq, Eq)]
 pub struct EspKey([u8; 36]);
 
 impl EspKey {
-    /// The key made of these bytes.
     pub const fn new(bytes: [u8; 36]) -> EspKey {
         EspKey(bytes)
     }
 
-    /// Its bytes, for the kernel.
+    /// Returns the secret bytes, to be passed to the kernel.
     pub const fn bytes(&self) -> &[u8; 36] {
         &self.0
     }
@@ -37,31 +37,31 @@ impl fmt::Debug for EspKey {
     }
 }
 
-/// A kernel object of IPsec.
+/// An IPsec object in the kernel.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum XfrmRow {
     /// A key for one direction.
     State(XfrmState),
-    /// Packets that have to be encrypted.
+    /// A selector for packets that must be encrypted.
     Policy(XfrmPolicy),
 }
 
-/// A security association of ESP in transport mode.
+/// An ESP security association in transport mode.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct XfrmState {
     /// The node that encrypts.
     pub source: IpAddr,
     /// The node that decrypts, and that chose the SPI.
     pub destination: IpAddr,
-    /// The number by which the destination finds the key. New keys have a new one.
+    /// The Security Parameters Index, which the destination uses to look up the key. Each new key has a new SPI.
     pub spi: u32,
-    /// Only needed to create the state. None for a state that was read from the kernel.
+    /// The encryption key, which is only needed to create the state. `None` for a state that was read from the kernel.
     #[serde(skip)]
     pub key: Option<EspKey>,
 }
 
-/// UDP packets that leave this node only under ESP. While there is no state for them, the kernel drops them.
+/// A policy that requires ESP for outgoing UDP packets. The kernel drops these packets while no matching state exists.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct XfrmPolicy {
     /// This node.
@@ -72,19 +72,19 @@ pub struct XfrmPolicy {
     pub port: u16,
 }
 
-/// What tells such an object from others. States come before the policies that need them.
+/// The unique identifier of an IPsec object. States sort before the policies that need them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum XfrmKey {
-    /// A state, by its destination and SPI. The kernel does not look at the source (net/xfrm/xfrm_state.c,
+    /// A state's destination and SPI. The kernel's lookup ignores the source (net/xfrm/xfrm_state.c,
     /// `__xfrm_state_lookup`).
     State(IpAddr, u32),
-    /// A policy, by its selector: source, destination and port.
+    /// A policy's selector: source, destination and port.
     Policy(IpAddr, IpAddr, u16),
 }
 
 impl XfrmRow {
-    /// Its key.
+    /// Returns the IPsec object's identifier, not its encryption key.
     pub const fn key(&self) -> XfrmKey {
         match self {
             XfrmRow::State(row) => XfrmKey::State(row.destination, row.spi),
@@ -92,7 +92,7 @@ impl XfrmRow {
         }
     }
 
-    /// The nodes that send and receive.
+    /// Returns the source and destination addresses.
     pub const fn ends(&self) -> (IpAddr, IpAddr) {
         match self {
             XfrmRow::State(row) => (row.source, row.destination),
@@ -100,15 +100,15 @@ impl XfrmRow {
         }
     }
 
-    /// Whether it could be created. The key of a state that a previous agent created is not known.
-    pub(crate) const fn can_be_made(&self) -> bool {
+    /// Returns true if the IPsec object can be created. A previous agent's state cannot, because its key is unknown.
+    pub(crate) const fn can_be_created(&self) -> bool {
         match self {
             XfrmRow::State(row) => row.key.is_some(),
             XfrmRow::Policy(_) => true,
         }
     }
 
-    /// The same as the kernel reports it.
+    /// Returns the IPsec object without its encryption key, as it is when read from the kernel.
     pub(crate) fn without_key(&self) -> XfrmRow {
         match self {
             XfrmRow::State(row) => XfrmRow::State(XfrmState { key: None, ..row.clone() }),
@@ -116,8 +116,8 @@ impl XfrmRow {
         }
     }
 
-    /// Whether the kernel has what is wanted. Keys are not compared: each has an SPI of its own, and a locked-down kernel
-    /// hides them (`LOCKDOWN_XFRM_SECRET`).
+    /// Returns true if the observed IPsec object `found` satisfies this one. Encryption keys are not compared: each has
+    /// a unique SPI, and a locked-down kernel hides them (`LOCKDOWN_XFRM_SECRET`).
     pub(crate) fn matches(&self, found: &XfrmRow) -> bool {
         self.key() == found.key() && self.ends() == found.ends()
     }

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 
-use tartan_model::{Cidr, Family, Node, NodeId, NodeName};
+use tartan_model::{AttachmentKey, Cidr, Family, Node, NodeId, NodeName, PodName};
 use tartan_objects::network::Network;
 
 use crate::policy::endpoints::EndpointId;
@@ -125,4 +126,42 @@ pub(crate) fn pod_source(world: &World, node: &NodeName, pod: IpAddr) -> Option<
 fn node_in_segment(world: &World, address: IpAddr) -> Option<NodeId> {
     let network = world.networks.segment(&world.local)?;
     world.workloads.claims().owner_of(network, address).map(|(node, _)| node)
+}
+
+/// The pod that has an address.
+pub(crate) struct PodAt<'a> {
+    pub(crate) node: NodeId,
+    pub(crate) key: Arc<AttachmentKey>,
+    pub(crate) name: &'a PodName,
+}
+
+pub(crate) fn pod_at(world: &World, address: IpAddr) -> Option<PodAt<'_>> {
+    pods_at(world, address).into_iter().find_map(|id| {
+        let EndpointId::Pod(node, key) = id else { return None };
+        let name = match node == world.local.id() {
+            true => &world.workloads.endpoint(&key)?.endpoint.pod,
+            false => world.workloads.remote_endpoint(node, &key, &world.networks, &world.ipam)?.pod,
+        };
+        Some(PodAt { node, key, name })
+    })
+}
+
+/// Returns the name of this node or of a peer.
+pub(crate) fn node_name(world: &World, node: NodeId) -> Option<&NodeName> {
+    if node == world.local.id() {
+        Some(world.local.name())
+    } else {
+        world.peers.get(&node).map(|peer| &peer.name)
+    }
+}
+
+/// Returns the node that has an address, itself or in one of its pods.
+pub fn node_at(world: &World, address: IpAddr) -> Option<NodeId> {
+    let has_pod = world.workloads.with_address(address).map(|_| world.local.id());
+    has_pod.or_else(|| node_of(world, address)).or_else(|| node_with_address(world, address))
+}
+
+/// Returns true if the address belongs to a node itself, and not to one of its pods.
+pub fn is_node_address(world: &World, address: IpAddr) -> bool {
+    world.workloads.with_address(address).is_none() && node_with_address(world, address).is_some()
 }

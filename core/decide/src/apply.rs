@@ -5,14 +5,13 @@ mod allocations;
 mod cluster;
 mod interfaces;
 mod pods;
+mod scopes;
 
-use std::collections::BTreeSet;
-
-use tartan_model::NetworkName;
 use tartan_objects::object::PolicyObjectKind;
 
 use crate::update::dirty;
 use crate::{Effects, Refused, Scope, Update, World};
+use scopes::{all_dirty_if, invalidate_local_hosts, networks_dirty_if, policy_changed};
 
 pub(crate) use allocations::reserve;
 
@@ -180,34 +179,4 @@ pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Ref
         Update::Detach(key) => interfaces::begin_leaving(world, key),
         Update::InterfaceDown(key) => interfaces::remove(world, key),
     })
-}
-
-fn all_dirty_if(changed: bool, world: &World) -> Effects {
-    if changed { dirty(world.scopes()) } else { Effects::default() }
-}
-
-/// The failsafe rules of this node's host endpoints depend on its addresses, its ports and the servers of the store.
-fn invalidate_local_hosts(world: &mut World) {
-    world.policy.invalidate_hosts(world.local.name().as_str());
-}
-
-/// Returns the effects of a changed policy. If no network enforces policies, the node's decision has a warning that
-/// counts them.
-fn policy_changed(world: &World) -> Effects {
-    dirty((!world.policy.is_enforced(&world.networks)).then_some(Scope::Node))
-}
-
-/// Returns true if another network exists, or has blocks.
-fn has_other_network(world: &World, network: &NetworkName) -> bool {
-    world.networks.names().chain(world.ipam.network_names()).any(|name| name != network)
-}
-
-/// Returns the scopes that depend on which addresses of a network are in use. That is every network, because a network cannot
-/// use a block in which pods of another network have addresses.
-fn address_scopes(world: &World, network: &NetworkName) -> BTreeSet<Scope> {
-    world.networks.names().chain([network]).cloned().map(Scope::Network).collect()
-}
-
-fn networks_dirty_if(has_changed: bool, world: &World) -> Effects {
-    dirty(world.networks.names().filter(|_| has_changed).cloned().map(Scope::Network))
 }

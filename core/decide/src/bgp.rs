@@ -14,7 +14,7 @@ use tartan_bgp::bfd::{Timing, Watch};
 use tartan_bgp::{AnyCommunity, Asn, PeerConfig, Role, SpeakerConfig};
 use tartan_dataplane::{NextHop, NextHops, Route};
 use tartan_model::{Cidr, Encryption, Family, IfName, InterfaceAddress, Mtu, Node, NodeId, Path, Pool};
-use tartan_objects::calico::{self, GLOBAL, OF_NODE, PeerAddress};
+use tartan_objects::calico::{self, GLOBAL, NODE_PREFIX, PeerAddress};
 use tartan_objects::network::{BgpRole, BgpRouter};
 use tartan_objects::secret::SecretKeyRef;
 use tartan_rib::Bounds;
@@ -180,7 +180,7 @@ pub fn routers_off_uplink(world: &World) -> Vec<IpAddr> {
 
 /// Returns the prefixes that this node announces, with their communities: its address blocks and the Service ranges.
 pub fn bgp_prefixes(world: &World) -> BTreeMap<Cidr, Vec<AnyCommunity>> {
-    let own = world.objects.bgp_configuration(&format!("{OF_NODE}{}", world.local.name()));
+    let own = world.objects.bgp_configuration(&format!("{NODE_PREFIX}{}", world.local.name()));
     let own = own.filter(|own| !own.prefix_advertisements.is_empty());
     let advertisements = own.or_else(|| world.objects.bgp_configuration(GLOBAL));
     let communities = |prefix: &Cidr| {

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use tartan_dataplane::policy::PolicyRow;
 use tartan_model::{
-    Attachment, Cidr, Endpoint, Family, IfName, Mac, Mtu, NetworkName, Node, NodeId, Path, Vni,
+    Attachment, Cidr, Endpoint, Family, IfName, Mac, Mtu, NetworkName, Node, NodeId, Path, Protocol, Vni,
 };
 use tartan_objects::endpoint::PublishedEndpoint;
 use tartan_objects::network::VxlanDriver;
@@ -271,3 +271,6 @@ pub struct PodNetwork {
     /// The next hop to all other destinations.
     pub gateway: IpAddr,
 }
+
+/// The ports of BGP and BFD. While this node uses BGP, pods may not reach them on any node.
+pub(crate) const BGP_PORTS: [(Protocol, u16); 2] = [(Protocol::Tcp, 179), (Protocol::Udp, 3784)];

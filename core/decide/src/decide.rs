@@ -8,7 +8,7 @@ use tartan_model::{
     Attachment, AttachmentKey, Cidr, Encryption, Endpoint, Family, IfName, InterfaceAddress, Mac, Mtu,
     NetworkName, Node, NodeId, Path, Port,
 };
-use tartan_objects::endpoint::{PublishedEndpoint, selectable};
+use tartan_objects::endpoint::{PublishedEndpoint, valid_labels};
 use tartan_objects::network::{MtuChoice, Network};
 use tartan_paths::{PathSelection, RejectedPath, vxlan_device};
 
@@ -447,7 +447,7 @@ fn to_publish(world: &World, key: &AttachmentKey) -> Option<PublishedEndpoint> {
     }
     let labels = match world.workloads.reports_own_pods() {
         true => world.workloads.labels_of(endpoint),
-        false => Arc::new(selectable(&endpoint.labels)),
+        false => Arc::new(valid_labels(&endpoint.labels)),
     };
     let pod = world
         .workloads

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use tartan_api::container::{NAME_SERVERS, NAMESPACE, name_of};
+use tartan_api::container::{NAME_SERVERS, NAMESPACE, sanitize_name};
 use tartan_model::{ContainerId, Endpoint, Family, Name, NetworkName, NodeId, Runtime};
 
 use crate::workloads::names::{dns_names, other_names};
@@ -27,7 +27,7 @@ pub fn addresses_named(
     name: &str,
     client: Option<IpAddr>,
 ) -> BTreeMap<NodeId, BTreeSet<IpAddr>> {
-    let Ok(name) = name_of(name) else { return BTreeMap::new() };
+    let Ok(name) = sanitize_name(name) else { return BTreeMap::new() };
     let is_visible = visible_networks(world, client);
     let own = in_service(world).filter(|own| dns_names(&own.pod, other_names(own)).any(|it| *it == name));
     let own = own.filter(|own| is_visible(&own.network)).flat_map(|endpoint| &endpoint.addresses);

@@ -7,20 +7,25 @@ pub(crate) mod segment;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::ops::RangeInclusive;
 
+use tartan_dataplane::antispoof::{CONTROL_PORTS, NODES, TUNNEL_PORTS, VNIS};
+use tartan_dataplane::host_ports::Forwarding;
+use tartan_dataplane::masquerade::{CROSS_NETWORK, MASQUERADED, NOT_MASQUERADED, SERVICE_RANGES};
 use tartan_dataplane::nftables::TableFamily;
+use tartan_dataplane::plain::{ENCRYPTED_RANGES, ENCRYPTED_VNIS};
+use tartan_dataplane::reserved::metric;
 use tartan_dataplane::{
-    Address, Element, ElementValue, Fdb, Link, LinkKind, Neighbor, NetnsToken, NextHops, Parts, Protocol,
-    Route, RouteKind, Row, Ruleset, Scope as AddressScope, Sysctl, SysctlKey, name_server,
+    Address, Link, LinkKind, NetnsToken, NextHops, Parts, Protocol, Route, RouteKind, Row, Ruleset,
+    Scope as AddressScope, Sysctl, SysctlKey, name_server,
 };
-use tartan_model::{Attachment, Cidr, Family, IfName, InterfaceAddress, Mac, Mtu, Path};
+use tartan_model::{Attachment, Cidr, Family, IfName, InterfaceAddress, Mac, Mtu};
 use tartan_objects::network::VxlanDriver;
 use tartan_paths::SelectedPath;
 
+use crate::choice::BGP_PORTS;
 use crate::lower::endpoint::{lower_endpoint, lower_guard};
 use crate::lower::segment::{lower_segment, lower_stations};
-use crate::segment::vxlan_port;
+use crate::paths::{self, vxlan::vxlan_port};
 use crate::{Choice, NetworkChoice, NodeChoice, PeerChoice, PeerRoutes, RetriedPath};
 
 /// The IPv4 gateway of every routed pod. It is a link-local address (RFC 3927) on the host end of the veth pair.
@@ -29,25 +34,12 @@ pub const GATEWAY_IPV4: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 1, 1));
 /// The IPv6 gateway of every routed pod. It is a link-local address on the host end of the veth pair.
 pub const GATEWAY_IPV6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1));
 
-/// The metric of the fallback routes that cover a whole block or pool. Every route to a pod or peer takes precedence.
-const FALLBACK_METRIC: u32 = 8400;
-
-/// The metrics of routes over paths that currently lose packets. Only probes use these routes, unless the device of the
-/// selected path disappears.
-const RETRIED_METRICS: RangeInclusive<u32> = 8410..=8412;
-
-/// The metric of routes learned through BGP. Every route that is derived from the cluster's store takes precedence.
-const LEARNED_METRIC: u32 = 8450;
-
 /// The `rp_filter` value for loose mode, in which the source only has to be reachable through some link.
 const RP_FILTER_LOOSE: u32 = 2;
 
 /// The ports on which agents communicate with each other. Pods may not reach these ports on any node.
-const CONTROL_PORTS: [(Protocol, u16); 3] =
+const AGENT_PORTS: [(Protocol, u16); 3] =
     [(Protocol::Udp, 8473), (Protocol::Tcp, 8474), (Protocol::Udp, 8474)];
-
-/// The ports of BGP and BFD. While this node uses BGP, pods may not reach them on any node.
-pub(crate) const BGP: [(Protocol, u16); 2] = [(Protocol::Tcp, 179), (Protocol::Udp, 3784)];
 
 /// The nftables tables that filter pod traffic: `bridge` for bridged pods and `inet` for routed pods.
 const POD_TABLES: [TableFamily; 2] = [TableFamily::Bridge, TableFamily::Inet];
@@ -85,16 +77,16 @@ fn lower_node(node: &NodeChoice) -> Vec<Row> {
     rows.extend(
         node.fallback_resolvers.iter().flat_map(|(server, resolver)| lower_fallback(*server, *resolver)),
     );
-    let to_peer =
-        |(peer, gateway, link): &(IpAddr, IpAddr, IfName)| via(Cidr::host(*peer), *gateway, link, None);
+    let to_peer = |(peer, gateway, link): &(IpAddr, IpAddr, IfName)| {
+        Route::via(Cidr::host(*peer), *gateway, link, None)
+    };
     rows.extend(node.routes_to_peers.iter().map(to_peer).map(Row::Route));
     rows.extend(node.sleeve.iter().flat_map(|mtu| lower_sleeve(node, *mtu)));
     for table in POD_TABLES {
-        rows.extend(node.addresses.iter().map(|address| element(table, ElementValue::Node(*address))));
-        let tunnels = node.tunnels.iter().map(|port| ElementValue::Tunnel(Protocol::Udp, *port));
-        let control = CONTROL_PORTS.into_iter().chain(BGP.into_iter().filter(|_| node.speaks_bgp));
-        let control = control.map(|(protocol, port)| ElementValue::Control(protocol, port));
-        rows.extend(tunnels.chain(control).map(|member| element(table, member)));
+        rows.extend(node.addresses.iter().map(|address| NODES.element(table, (*address,))));
+        rows.extend(node.tunnels.iter().map(|port| TUNNEL_PORTS.element(table, (Protocol::Udp, *port))));
+        let control = AGENT_PORTS.into_iter().chain(BGP_PORTS.into_iter().filter(|_| node.speaks_bgp));
+        rows.extend(control.map(|port| CONTROL_PORTS.element(table, port)));
     }
     rows.extend(sysctls);
     rows
@@ -105,8 +97,7 @@ fn lower_node(node: &NodeChoice) -> Vec<Row> {
 fn lower_fallback(server: IpAddr, resolver: IpAddr) -> [Row; 2] {
     let (address, port) = (Some(server), name_server::PORT);
     let to = SocketAddr::new(resolver, port);
-    [Protocol::Udp, Protocol::Tcp]
-        .map(|protocol| element(TableFamily::Inet, ElementValue::HostPort { protocol, address, port, to }))
+    [Protocol::Udp, Protocol::Tcp].map(|protocol| Forwarding { protocol, address, port, to }.row())
 }
 
 /// Returns the rows for the TUN device from which the sleeve reads packets.
@@ -137,31 +128,33 @@ fn lower_egress(node: &NodeChoice) -> Vec<Row> {
     let parts = egress.map(|out| Parts {
         masquerade: !out.masquerade.is_empty(),
         isolation: !out.cross_network.is_empty() || !out.services.is_empty() || node.has_internal_pods,
-        judged: node.has_bridge_policy,
+        bridge_policy: node.has_bridge_policy,
         host_ports: node.has_host_ports || !node.fallback_resolvers.is_empty(),
         no_bridged_pods: !node.attachments.contains(&Attachment::Bridge),
         no_routed_pods: !node.attachments.contains(&Attachment::Routed),
     });
-    let mut rows = vec![Row::Ruleset(Ruleset { intact: true, parts, refuses_plain: node.refuses_plain })];
-    let all = |pairs: &[(Cidr, Cidr)], member: fn(Cidr, Cidr) -> ElementValue| {
-        let members = pairs.iter().map(|(from, to)| member(*from, *to));
-        members.map(|member| element(TableFamily::Inet, member)).collect::<Vec<_>>()
-    };
+    let mut rows = vec![Row::Ruleset(Ruleset {
+        intact: true,
+        parts,
+        refuses_plain: node.refuses_plain,
+        features: Vec::new(),
+    })];
     if let Some(out) = egress {
-        rows.extend(all(&out.masquerade, ElementValue::Masquerade));
-        rows.extend(all(&out.no_masquerade, ElementValue::NoMasquerade));
-        rows.extend(all(&out.cross_network, ElementValue::CrossNetwork));
+        let pairs = [
+            (&MASQUERADED, &out.masquerade),
+            (&NOT_MASQUERADED, &out.no_masquerade),
+            (&CROSS_NETWORK, &out.cross_network),
+        ];
+        for (sets, pairs) in pairs {
+            rows.extend(pairs.iter().map(|pair| sets.element(TableFamily::Inet, *pair)));
+        }
         rows.extend(
-            out.services.iter().map(|range| element(TableFamily::Inet, ElementValue::ServiceRange(*range))),
+            out.services.iter().map(|range| SERVICE_RANGES.element(TableFamily::Inet, (*range, *range))),
         );
-        let encrypted = out.pods.iter().filter(|_| node.refuses_plain).copied();
-        rows.extend(encrypted.map(|range| element(TableFamily::Inet, ElementValue::EncryptedRange(range))));
+        let encrypted = out.pods.iter().filter(|_| node.refuses_plain);
+        rows.extend(encrypted.map(|range| ENCRYPTED_RANGES.element(TableFamily::Inet, (*range, *range))));
     }
     rows
-}
-
-fn element(table: TableFamily, member: ElementValue) -> Row {
-    Row::Element(Element { table, value: member })
 }
 
 fn lower_network(network: &NetworkChoice) -> Vec<Row> {
@@ -202,10 +195,10 @@ fn lower_network(network: &NetworkChoice) -> Vec<Row> {
         }
     }
     if network.restricts_vxlan_sources && !network.underlay_addresses.is_empty() {
-        rows.push(element(TableFamily::Inet, ElementValue::Vxlan(network.port, network.vni)));
+        rows.push(VNIS.element(TableFamily::Inet, (network.port, network.vni)));
     }
     if !network.blackholed.is_empty() && !network.underlay_addresses.is_empty() {
-        rows.push(element(TableFamily::Inet, ElementValue::EncryptedVxlan(network.port, network.vni)));
+        rows.push(ENCRYPTED_VNIS.element(TableFamily::Inet, (network.port, network.vni)));
     }
     if network.segment.is_none() {
         rows.extend(
@@ -287,13 +280,7 @@ fn link(name: &IfName, kind: LinkKind, mac: Mac, mtu: Mtu, alias: String) -> Lin
 fn onto_bridge(bridge: &IfName, block: &Cidr) -> [Row; 2] {
     let gateway = tartan_ipam::gateway(block);
     let address = InterfaceAddress::host(gateway);
-    let route = Route {
-        dst: *block,
-        metric: Route::usual_metric(block.family()),
-        kind: RouteKind::Link { link: bridge.clone() },
-        source: Some(gateway),
-        mtu: None,
-    };
+    let route = Route::onto(*block, bridge, Some(gateway));
     [Row::Address(Address { link: bridge.clone(), address, scope: AddressScope::Global }), Row::Route(route)]
 }
 
@@ -305,105 +292,42 @@ fn link_local(link: &IfName, address: IpAddr, length: u8) -> Row {
 /// Returns a blackhole route. It keeps packets for unused addresses of a local block from looping through the default
 /// route, and it drops packets that must not leave unencrypted.
 fn blackhole(block: Cidr) -> Route {
-    Route { dst: block, metric: FALLBACK_METRIC, kind: RouteKind::Blackhole, source: None, mtu: None }
+    Route { dst: block, metric: metric::FALLBACK, kind: RouteKind::Blackhole, source: None, mtu: None }
 }
 
 fn lower_peer(peer: &PeerChoice) -> Vec<Row> {
-    let nodes = peer.addresses.iter().map(|address| ElementValue::Node(*address));
-    let nodes = nodes.flat_map(|member| POD_TABLES.map(|table| element(table, member.clone())));
+    let nodes =
+        peer.addresses.iter().flat_map(|address| POD_TABLES.map(|table| NODES.element(table, (*address,))));
     let blackholed = peer.blackholed.iter().map(|block| Row::Route(blackhole(*block)));
     let routes = peer.routes.iter().flat_map(|routes| lower_routes(routes, Mac::of_node(&peer.id)));
     nodes.chain(blackholed).chain(routes).collect()
 }
 
 fn lower_routes(routes: &PeerRoutes, mac: Mac) -> Vec<Row> {
+    let over = |path: &SelectedPath, mtu, metric: Option<u32>| {
+        paths::kind(path.path).rows(routes, path, mac).into_iter().map(move |row| match row {
+            Row::Route(route) => Row::Route(Route { mtu, metric: metric.unwrap_or(route.metric), ..route }),
+            row => row,
+        })
+    };
     let mut rows = match &routes.stations {
         Some(stations) => lower_stations(routes, stations),
-        None => lower_path(routes, &routes.selected, mac, |route| Route { mtu: routes.mtu, ..route }),
+        None => over(&routes.selected, routes.mtu, None).collect(),
     };
     for RetriedPath { path, mtu } in &routes.retried {
-        let metric = RETRIED_METRICS.start() + path.path as u32;
-        let behind = |route| Route { mtu: *mtu, metric, ..route };
-        rows.extend(lower_path(routes, path, mac, behind));
+        rows.extend(over(path, *mtu, paths::kind(path.path).retry_metric()));
     }
     rows
 }
 
-/// Returns the rows that route a peer's blocks over one path. `finish` adjusts each route.
-fn lower_path(
-    routes: &PeerRoutes,
-    path: &SelectedPath,
-    mac: Mac,
-    finish: impl Fn(Route) -> Route,
-) -> Vec<Row> {
-    let blocks = routes.blocks.iter();
-    match path.path {
-        Path::Direct if routes.is_learned(path) => Vec::new(),
-        Path::Direct => {
-            let remote = path.underlay.remote;
-            let link = &routes.uplink;
-            let route = |(block, source): &(Cidr, Option<IpAddr>)| {
-                let mut direct = routes.direct_sources.iter().copied();
-                via(*block, remote, link, direct.find(|it| Family::of(*it) == block.family()).or(*source))
-            };
-            blocks.map(|block| Row::Route(finish(route(block)))).collect()
-        }
-        Path::Vxlan => {
-            let device = vxlan_port(routes.vni, routes.driver, path.underlay.family);
-            let entry = Fdb { link: device.clone(), mac, dst: path.underlay.remote };
-            // Open vSwitch uses flows instead of FDB entries.
-            let is_kernel = routes.driver == VxlanDriver::Kernel;
-            let mut rows: Vec<Row> = is_kernel.then_some(Row::Fdb(entry)).into_iter().collect();
-            for (block, source) in blocks {
-                let next_hop = next_hop(block, mac);
-                rows.push(Row::Neighbor(Neighbor { link: device.clone(), address: next_hop, mac }));
-                rows.push(Row::Route(finish(via(*block, next_hop, &device, *source))));
-            }
-            rows
-        }
-        Path::Sleeve | Path::Relay => {
-            let route = |(block, source): &(Cidr, Option<IpAddr>)| Route {
-                dst: *block,
-                metric: Route::usual_metric(block.family()),
-                kind: RouteKind::Link { link: IfName::SLEEVE },
-                source: *source,
-                mtu: None,
-            };
-            blocks.map(|block| Row::Route(finish(route(block)))).collect()
-        }
-    }
-}
-
-/// Returns the next hop for a peer's block over VXLAN. For IPv6 it is a link-local address (RFC 4291, appendix A),
-/// because the kernel rejects any other next hop that an unrelated route reaches through a different link, even with
-/// `onlink` (net/ipv6/route.c, `ip6_route_check_nh`).
-fn next_hop(block: &Cidr, mac: Mac) -> IpAddr {
-    match block.family() {
-        Family::Ipv4 => tartan_ipam::own_address(block),
-        Family::Ipv6 => link_local_of(mac),
-    }
-}
-
-/// Returns the IPv6 link-local address that is derived from a MAC address (RFC 4291, appendix A).
-pub(crate) fn link_local_of(mac: Mac) -> IpAddr {
-    let [a, b, c, d, e, f] = mac.bytes();
-    let interface = u64::from_be_bytes([a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
-    IpAddr::V6((0xfe80_u128 << 112 | u128::from(interface)).into())
-}
-
-fn via(dst: Cidr, gateway: IpAddr, link: &IfName, source: Option<IpAddr>) -> Route {
-    let kind = RouteKind::via(gateway, link.clone());
-    Route { dst, metric: Route::usual_metric(dst.family()), kind, source, mtu: None }
-}
-
 /// Returns true if a route was learned from a routing protocol.
 pub fn is_learned(route: &Route) -> bool {
-    route.metric == LEARNED_METRIC
+    route.metric == metric::LEARNED
 }
 
 /// Returns true if a route belongs to a faulty path that is only being probed, while traffic takes another path.
 pub fn is_retried(route: &Route) -> bool {
-    RETRIED_METRICS.contains(&route.metric)
+    [metric::RETRIED_DIRECT, metric::RETRIED_VXLAN].contains(&route.metric)
 }
 
 /// Returns the route for a prefix that was learned from a routing protocol.
@@ -413,5 +337,5 @@ pub(crate) fn learned_route(
     source: Option<IpAddr>,
     mtu: Option<Mtu>,
 ) -> Route {
-    Route { dst, metric: LEARNED_METRIC, kind: RouteKind::Via { next_hops }, source, mtu }
+    Route { dst, metric: metric::LEARNED, kind: RouteKind::Via { next_hops }, source, mtu }
 }

@@ -1,19 +1,36 @@
 //! Selects the path to each peer (direct, VXLAN, sleeve or relay), and explains why more preferred paths are rejected.
-//! Also computes the MTU and the encryption of each path.
+//! Also computes the MTU and the encryption of each path. What differs between paths is in their own files.
 
+mod direct;
+pub(crate) mod encryption;
+mod kind;
 pub(crate) mod probe_targets;
-pub(crate) mod sleeve;
+mod sleeve;
+pub(crate) mod sleeve_setup;
+pub(crate) mod vxlan;
 
 use std::borrow::Cow;
 use std::net::IpAddr;
 
-use tartan_model::{
-    Cidr, Cipher, Encryption, Family, Feature, Mtu, NetworkName, Node, NodeId, Path, PathFault,
-};
-use tartan_objects::network::{MtuChoice, Network, NodeSourceAddress};
+use tartan_model::{Cidr, Cipher, Encryption, Family, Mtu, Node, NodeId, Path};
+use tartan_objects::network::{MtuChoice, Network};
 use tartan_paths::{Carrier, PathSelection, Payload, Reason, RejectedPath, SelectedPath, path_mtu};
 
+pub(crate) use direct::uplink_source;
+pub(crate) use encryption::{blackholed_blocks, blackholed_ranges, has_keys, is_encrypted_to};
+pub use sleeve::blocked_by_nat;
+
 use crate::{Choice, PeerRoutes, RetriedPath, Scope, World, segment};
+use encryption::KeyState;
+use kind::PathKind;
+
+pub(crate) fn kind(path: Path) -> &'static dyn PathKind {
+    match path {
+        Path::Direct => &direct::Direct,
+        Path::Vxlan => &vxlan::Vxlan,
+        Path::Sleeve | Path::Relay => &sleeve::Sleeve,
+    }
+}
 
 /// A class of packets that all take the same path to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,32 +38,6 @@ pub(crate) struct Traffic<'a> {
     pub(crate) family: Family,
     /// The allowed paths, in order of preference.
     pub(crate) paths: &'a [Path],
-}
-
-/// The state of encryption with one peer, as the tunnel reports it.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PeerEncryption {
-    /// The cipher in the sleeve, or `None` until the two nodes have agreed on keys.
-    pub sleeve: Option<Cipher>,
-    /// The reason why the nodes have no keys.
-    pub no_keys: Option<String>,
-    /// The cipher with which IPsec encrypts VXLAN, or `None` if IPsec is not in use.
-    pub vxlan: Option<Cipher>,
-    /// The reason why IPsec is unavailable.
-    pub no_ipsec: Option<String>,
-}
-
-/// Returns true if this node and a peer share keys. They keep the keys until both know that encryption is disabled.
-pub(crate) fn has_keys(world: &World, peer: &Node) -> bool {
-    let mut ends = [world.local.sleeve(), peer.sleeve].into_iter();
-    let can_encrypt = ends.all(|end| end.is_some_and(|end| end.key.is_some()));
-    can_encrypt && world.peers.encryption_state(&peer.id).is_some_and(|state| state.sleeve.is_some())
-}
-
-/// Returns true if packets to a peer should be encrypted. This stays true while keys exist, because a peer drops
-/// unencrypted packets until it learns that encryption is no longer required.
-pub(crate) fn is_encrypted_to(world: &World, peer: &Node) -> bool {
-    world.networks.is_encrypted() || has_keys(world, peer)
 }
 
 /// Returns the paths that packets may take, in order of preference. With encryption the sleeve is always allowed,
@@ -129,12 +120,10 @@ pub(crate) fn select_path(
 ) -> PathSelection {
     let paths = with_sleeve(paths, is_encrypted_to(world, peer));
     let against = |path: &SelectedPath| {
-        let unencrypted = || why_unencrypted(world, peer, path.path, &network.paths);
-        let no_relay = || if path.path == Path::Relay { why_no_relay(world, peer) } else { None };
-        let lost = || {
-            why_nat_blocks(world, (own, peer), path).or_else(|| path_fault(world, network, peer, path.path))
-        };
-        why_misdirected(world, peer, path).or_else(unencrypted).or_else(no_relay).or_else(lost)
+        why_misdirected(world, peer, path)
+            .or_else(|| why_unencrypted(world, peer, path.path, &network.paths))
+            .or_else(|| kind(path.path).why_blocked(world, (own, peer), path))
+            .or_else(|| path_fault(world, network, peer, path.path))
     };
     let mut selection = tartan_paths::choose(own, peer, &paths, family, against);
     // Without a tunnel to fall back to, packets go to the routers, which have learned the pods' routes. Probes show if they have.
@@ -154,13 +143,6 @@ pub(crate) fn select_path(
             selection
         }
     }
-}
-
-/// Returns the address from which a node connects to a network's pods on the path `direct`, if that is its underlay address.
-pub(crate) fn uplink_source(network: &Network, node: &Node, family: Family) -> Option<IpAddr> {
-    let is_set =
-        network.node_source_address == NodeSourceAddress::Uplink && node.supports(Feature::NodeSourceAddress);
-    node.address(family).filter(|_| is_set)
 }
 
 /// Returns true if a node's packets to a block of another node, or to its own, count as taking the path `direct`. Faults are
@@ -186,54 +168,6 @@ pub(crate) fn is_direct_between(
     selected.is_some_and(|selected| selected.path == Path::Direct)
 }
 
-/// Returns NAT as the reason why a peer does not answer directly through the sleeve, if NAT explains the silence.
-pub fn blocked_by_nat(world: &World, peer: &Node) -> Option<Reason> {
-    let own = world.local.node()?;
-    let underlay = tartan_paths::tunnel_ends(&own, peer).ok()?;
-    why_nat_blocks(world, (&own, peer), &SelectedPath { path: Path::Sleeve, underlay })
-}
-
-fn why_nat_blocks(world: &World, (own, peer): (&Node, &Node), path: &SelectedPath) -> Option<Reason> {
-    let family = path.underlay.family;
-    let is_silent = world.peers.path_state(peer, Path::Sleeve).fault == Some(PathFault::NoAnswer);
-    if path.path != Path::Sleeve || !is_silent || tartan_paths::are_known_neighbors(own, peer, family) {
-        return None;
-    }
-    let hidden = [own, peer].map(|node| node.nat(family).is_some_and(|nat| !nat.is_forwarded));
-    let is_encrypted = is_encrypted_to(world, peer);
-    let is_cause = if is_encrypted { hidden == [true; 2] } else { hidden.contains(&true) };
-    is_cause.then(|| Reason::BlockedByNat { peer: peer.name.clone(), is_encrypted })
-}
-
-/// Returns the reason why no node can relay packets to a peer, based on the reachability that nodes publish.
-fn why_no_relay(world: &World, peer: &Node) -> Option<Reason> {
-    let fault = |path| world.peers.path_state(peer, path).fault;
-    // The sleeve has already found a working route, possibly through two relays.
-    if fault(Path::Sleeve).is_some() && fault(Path::Relay).is_none() {
-        return None;
-    }
-    let no_relay = |cause: String| Some(Reason::NoRelay { peer: peer.name.clone(), cause });
-    let Some(not_reached) = &peer.unreachable else {
-        return no_relay(format!("{} runs a release without relays; upgrade it", peer.name));
-    };
-    let others = || world.peers.iter().filter(|other| other.id != peer.id);
-    let is_between = |other: &Node| {
-        let reaches = |id: &NodeId| other.unreachable.as_ref().is_some_and(|all| !all.contains(id));
-        let is_silent = world.peers.path_state(other, Path::Sleeve).fault.is_some();
-        reaches(&world.local.id()) && reaches(&peer.id) && !not_reached.contains(&other.id) && !is_silent
-    };
-    if others().any(is_between) {
-        return None;
-    }
-    match others().count() {
-        0 => no_relay("there is no third node".into()),
-        count => no_relay(format!(
-            "none of the {count} other nodes can reach both the peer and {}",
-            world.local.name()
-        )),
-    }
-}
-
 /// Returns the reason why packets sent to a path's remote address would not arrive at the peer.
 pub(crate) fn why_misdirected(world: &World, peer: &Node, path: &SelectedPath) -> Option<Reason> {
     let address = path.underlay.remote;
@@ -248,52 +182,20 @@ pub(crate) fn why_misdirected(world: &World, peer: &Node, path: &SelectedPath) -
         return None;
     }
     // A router can forward a different sleeve port to each node. All nodes share the VXLAN port.
-    let port = |node: &Node| node.sleeve.map(|end| end.port).filter(|_| path.path.is_by_agents());
+    let port = |node: &Node| node.sleeve.map(|end| end.port).filter(|_| path.path.properties().is_userspace);
     let mut others = world.peers.sharing_address(address, peer.id).filter_map(|id| world.peers.get(&id));
     let other = others.find(|other| port(other) == port(peer))?;
     Some(Reason::SharedAddress { peer: peer.name.clone(), other: other.name.clone(), address })
 }
 
 /// Returns the reason why encryption rules out a path. `paths` are the paths that the network's configuration lists.
-///
-/// VXLAN stays allowed while there are no keys yet. If encryption is required, unencrypted VXLAN packets are dropped,
-/// and probes detect the loss.
 fn why_unencrypted(world: &World, peer: &Node, path: Path, paths: &[Path]) -> Option<Reason> {
-    let has_keys = has_keys(world, peer);
-    // After encryption is disabled, the keys stay in use until the peer has learned of the change, too.
-    let encryption = match world.networks.encryption() {
-        Encryption::Off if has_keys => Encryption::Preferred,
-        wanted => wanted,
-    };
-    let is_only_for_encryption = !paths.iter().any(|path| path.is_by_agents());
-    let ends = [(world.local.name(), world.local.sleeve()), (&peer.name, peer.sleeve)];
-    let no_password = ends.into_iter().find(|(_, end)| end.is_none_or(|end| end.key.is_none()));
-    let no_password = no_password.map(|(node, _)| {
-        format!("{node} has no password; `tartan status` on that node shows the password file")
-    });
-    if encryption == Encryption::Off || encryption == Encryption::Preferred && no_password.is_some() {
-        let cause = no_password.filter(|_| path.is_by_agents() && is_only_for_encryption)?;
-        return Some(Reason::NoKeys { peer: peer.name.clone(), cause });
+    let keys = KeyState::of(world, peer, paths);
+    if !keys.is_plain() {
+        return kind(path).why_unencrypted(keys);
     }
-    let state = world.peers.encryption_state(&peer.id);
-    match path {
-        // Without keys and without VXLAN, this is the only usable path for now.
-        Path::Direct if encryption == Encryption::Preferred && !has_keys && !paths.contains(&Path::Vxlan) => {
-            None
-        }
-        Path::Direct => Some(Reason::NotEncrypted { peer: peer.name.clone() }),
-        Path::Vxlan => {
-            let cause = state.and_then(|state| state.no_ipsec.clone()).filter(|_| has_keys)?;
-            Some(Reason::NoIpsec { cause })
-        }
-        Path::Sleeve | Path::Relay if has_keys => None,
-        Path::Sleeve | Path::Relay if encryption == Encryption::Preferred && !is_only_for_encryption => None,
-        Path::Sleeve | Path::Relay => {
-            let cause = no_password.or_else(|| state?.no_keys.clone());
-            let cause = cause.unwrap_or_else(|| "the key exchange has not completed yet".into());
-            Some(Reason::NoKeys { peer: peer.name.clone(), cause })
-        }
-    }
+    let is_pointless = path.properties().is_userspace && keys.is_sleeve_only_for_encryption();
+    Some(Reason::NoKeys { cause: keys.no_password.filter(|_| is_pointless)?, peer: peer.name.clone() })
 }
 
 /// Returns the reason why packets to a peer cannot be encrypted, if encryption is enabled.
@@ -337,19 +239,7 @@ fn path_fault(world: &World, network: &Network, peer: &Node, path: Path) -> Opti
 
 /// Returns what a firewall between the nodes must let pass for a path, or `None` if the peer has no such path.
 pub fn carrier(world: &World, network: &Network, peer: &Node, path: Path) -> Option<Carrier> {
-    Some(match path {
-        Path::Direct if is_behind_router(world, peer) => Carrier::RoutedPods,
-        Path::Direct => Carrier::Pods,
-        Path::Vxlan if cipher_of(world, &peer.id, path).is_some() => Carrier::Esp,
-        Path::Vxlan => Carrier::Udp(network.vxlan.port.get()),
-        Path::Sleeve | Path::Relay => Carrier::Udp(peer.sleeve?.port.get()),
-    })
-}
-
-/// Returns true if this node shares no link with a peer.
-fn is_behind_router(world: &World, peer: &Node) -> bool {
-    // IPv4 packets can use a next hop of either family.
-    world.local.node().is_some_and(|own| !tartan_paths::are_on_link(&own, peer, Family::Ipv4))
+    kind(path).carrier(world, network, peer, cipher_of(world, &peer.id, path).is_some())
 }
 
 /// Returns the path to a peer that is in use because better ones lose packets, and their faults.
@@ -364,12 +254,7 @@ pub fn fallback(world: &World, peer: &NodeId) -> Option<(Path, Vec<RejectedPath>
 /// Returns the cipher that encrypts packets to a peer on a path, or `None` if they are not encrypted.
 pub(crate) fn cipher_of(world: &World, peer: &NodeId, path: Path) -> Option<Cipher> {
     let peer = world.peers.get(peer).filter(|peer| is_encrypted_to(world, peer))?;
-    let state = world.peers.encryption_state(&peer.id)?;
-    match path {
-        Path::Direct => None,
-        Path::Vxlan => state.vxlan,
-        Path::Sleeve | Path::Relay => state.sleeve,
-    }
+    kind(path).cipher(world.peers.encryption_state(&peer.id)?)
 }
 
 /// Returns the size of the largest pod packet that a path to a peer carries without fragmentation. If `is_frame` is
@@ -398,7 +283,7 @@ pub(crate) fn peer_routes(
     let blocks: Vec<_> = blocks.collect();
     let has_ipv6 = traffic.iter().any(|traffic| traffic.family == Family::Ipv6);
     let mtu = |path: &SelectedPath| route_mtu(world, network, (own, peer), path, has_ipv6);
-    let retried = selection.retried.iter().filter(|path| !path.path.is_by_agents());
+    let retried = selection.retried.iter().filter(|path| kind(path.path).retry_metric().is_some());
     let retried = retried.map(|path| RetriedPath { path: *path, mtu: mtu(path) }).collect();
     let stations = segment::peer_stations(world, network, &peer.id);
     (!blocks.is_empty() || stations.is_some()).then(|| PeerRoutes {
@@ -432,34 +317,9 @@ fn route_mtu(
     // IPv6 requires an MTU of at least 1280 (RFC 8200, section 5).
     let whole = if has_ipv6 { whole.max(Mtu::IPV6_MIN) } else { whole };
     let pods = pod_mtu(world, network)?;
-    let taken = match path.path {
-        // Bridge netfilter reassembles fragments and then fragments the packet again by the route's MTU alone, because
-        // the original fragment size is lost (net/bridge/br_netfilter_ipv6.c). So routes over the uplink need the pods'
-        // MTU, too.
-        Path::Direct => own.mtu.max(pods),
-        Path::Vxlan => pods,
-        // In a segment the outgoing link is the bridge.
-        Path::Sleeve | Path::Relay if network.is_segment() => pods,
-        Path::Sleeve | Path::Relay => sleeve_mtu(world)?,
-    };
+    let taken = kind(path.path).link_mtu(network, own, pods, &|| sleeve_mtu(world))?;
     let least = whole.min(pods);
     (least < taken).then_some(least)
-}
-
-/// Returns the blocks of a peer that need a blackhole route, so that packets never leave unencrypted while there is no
-/// path. A segment needs none, because its frames leave only through tunnels.
-pub(crate) fn blackholed_blocks(world: &World, peer: &NodeId) -> Vec<Cidr> {
-    let is_required = world.networks.encryption() == Encryption::Required;
-    let blocks = world.ipam.owned_by(peer).iter().filter(|_| is_required);
-    let is_segment = |name: &NetworkName| world.networks.get(name).is_some_and(Network::is_segment);
-    let blocks = blocks.filter(|(name, block)| !is_segment(name) && !world.ipam.is_contested(name, block));
-    blocks.map(|(_, block)| *block).collect()
-}
-
-/// Returns the pools of a network that need a blackhole route because encryption is required. They cover the blocks
-/// whose owner this node does not know yet.
-pub(crate) fn blackholed_ranges(world: &World, network: &Network) -> Vec<Cidr> {
-    network.ranges().filter(|_| world.networks.encryption() == Encryption::Required).collect()
 }
 
 /// Returns the network's pool that contains an address.

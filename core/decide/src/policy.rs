@@ -10,6 +10,7 @@ pub(crate) mod failsafe;
 pub(crate) mod host_links;
 pub(crate) mod host_rows;
 pub(crate) mod hosts;
+pub(crate) mod inputs;
 pub(crate) mod proxies;
 pub(crate) mod state;
 pub(crate) mod table;

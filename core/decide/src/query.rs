@@ -8,6 +8,7 @@ pub(crate) mod flows;
 pub(crate) mod forecast;
 pub(crate) mod forwarding;
 pub(crate) mod outages;
+pub(crate) mod policies;
 mod pool_paths;
 pub(crate) mod proxy;
 pub(crate) mod report;
@@ -15,6 +16,7 @@ pub(crate) mod resolve;
 pub(crate) mod survey;
 pub(crate) mod topology;
 
+pub use crate::addresses::{is_node_address, node_at};
 pub use crate::bgp::gaps::{bgp_warnings, bypassed_filters, missing_session, missing_sessions};
 pub use crate::bgp::{
     bgp_blocks_of, bgp_peers, bgp_prefixes, bgp_speaker, has_bgp_failover, learned_route_context,
@@ -31,14 +33,14 @@ pub use crate::ipam::request::{admits, admits_pod};
 pub use crate::networks::conflict::{conflicts, pool_conflict};
 pub use crate::networks::pools::{pod_cidrs_without_pool, unused_pod_cidrs};
 pub use crate::paths::probe_targets::{packet_sizes, probe_targets, tunnel_devices};
-pub use crate::paths::sleeve::sleeve_setup;
+pub use crate::paths::sleeve_setup::sleeve_setup;
 pub use crate::paths::{
     blocked_by_nat, carrier, fallback, ipsec_failure, missing_keys, pod_mtu, sent_in_the_clear,
 };
 pub use crate::segment::{datapath, stations};
 pub use check::interface_differences;
 pub use denials::{report_denials, report_logged, report_logged_for_peer, report_refused_requests};
-pub use explain::{explain, is_node_address, node_at};
+pub use explain::{explain, explain_service};
 pub use fast_path::{NoFastPath, fast_path, pod_link, tracks_connections};
 pub use flows::{
     DeniedPacket, NoFlowLog, describe_connection, describe_denial, evaluate_connections, logged_ranges,

@@ -8,10 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use tartan_dataplane::DatapathSetup;
-use tartan_model::{Cidr, Endpoint, Family, Feature, IfName, Mac, Node, NodeId, Path, PodName, Vni};
+use tartan_model::{Cidr, Endpoint, Family, Feature, Mac, Node, NodeId, Path, PodName};
 use tartan_objects::network::{Network, VxlanDriver};
-use tartan_paths::{PathSelection, vxlan_device};
+use tartan_paths::PathSelection;
 
+use crate::paths::vxlan::vxlan_port;
 use crate::{Condition, PeerStations, Phase, Scope, SegmentChoice, World, paths};
 
 /// A MAC address in the segment, and its location.
@@ -163,17 +164,9 @@ pub fn datapath(world: &World) -> Option<DatapathSetup> {
         port: network.vxlan.port.get(),
         mac: Mac::of_node(&world.local.id()),
         mtu: paths::pod_mtu(world, network)?,
-        stations,
-        floods,
+        remote_macs: stations,
+        flood_targets: floods,
     })
-}
-
-/// Returns the name of the VXLAN device for an underlay address family. Open vSwitch uses one device for both families.
-pub(crate) fn vxlan_port(vni: Vni, driver: VxlanDriver, underlay: Family) -> IfName {
-    match driver {
-        VxlanDriver::Kernel => vxlan_device(vni, underlay),
-        VxlanDriver::Openvswitch => vxlan_device(vni, Family::Ipv4),
-    }
 }
 
 /// Returns the block that contains an address, whether or not the block has an owner.

@@ -6,7 +6,7 @@ use tartan_model::{InterfaceAddress, NodeId, NodeName};
 use tartan_policy::CacheInvalidation;
 
 use crate::ipam::{borrowing, older_agents};
-use crate::policy::state::PolicyInputs;
+use crate::policy::inputs::PolicyInputs;
 use crate::update::dirty;
 use crate::{
     AddressInBlock, Allocations, Decision, Effects, LocalNode, Networks, Objects, Peers, PolicyState,

@@ -345,6 +345,13 @@ net_text!(Cidr InterfaceAddress);
 pub struct Mac([u8; 6]);
 
 impl Mac {
+    /// Returns the IPv6 link-local address that is derived from this address (RFC 4291, appendix A).
+    pub fn link_local(self) -> IpAddr {
+        let [a, b, c, d, e, f] = self.bytes();
+        let interface = u64::from_be_bytes([a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
+        IpAddr::V6((0xfe80_u128 << 112 | u128::from(interface)).into())
+    }
+
     /// The address of the gateway in a segment over all nodes: every node's bridge has it, so that a pod may move. Its bytes are
     /// `tart` behind the bit of local addresses.
     pub const GATEWAY: Mac = Mac([0x02, 0x74, 0x61, 0x72, 0x74, 0x01]);

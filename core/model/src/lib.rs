@@ -37,6 +37,7 @@ pub use name::{
 pub use names::Names;
 pub use node::{
     Attachment, AttachmentKey, Endpoint, NatAddress, NetnsPlace, Node, NotServed, Path, PathFault,
+    PathProperties,
 };
 pub use order::Order;
 pub use pool::{

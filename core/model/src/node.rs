@@ -9,7 +9,7 @@ use thiserror::Error;
 
 use crate::name::shorten;
 use crate::{
-    AddressLoans, Bandwidth, Cidr, Container, ContainerId, Family, HealthSummary, HostPort, IfName,
+    AddressLoans, Bandwidth, Cidr, Container, ContainerId, Family, Feature, HealthSummary, HostPort, IfName,
     InterfaceAddress, ListName, Mac, Mtu, NetworkName, NodeId, NodeName, PodName, SleeveEnd,
 };
 
@@ -132,10 +132,27 @@ pub enum Path {
     Relay,
 }
 
+/// The facts about a path that do not depend on the nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PathProperties {
+    /// True if the agents carry the packets, so that traffic stops while an agent is down.
+    pub is_userspace: bool,
+    /// True if the path can encrypt on every kernel.
+    pub always_encrypts: bool,
+    /// The feature that an agent needs to read the path's name in the store.
+    pub feature: Option<Feature>,
+}
+
 impl Path {
-    /// Whether agents carry the packets themselves.
-    pub const fn is_by_agents(self) -> bool {
-        matches!(self, Path::Sleeve | Path::Relay)
+    pub const fn properties(self) -> PathProperties {
+        match self {
+            Path::Direct | Path::Vxlan => {
+                PathProperties { is_userspace: false, always_encrypts: false, feature: None }
+            }
+            Path::Sleeve | Path::Relay => {
+                PathProperties { is_userspace: true, always_encrypts: true, feature: Some(Feature::Sleeve) }
+            }
+        }
     }
 }
 

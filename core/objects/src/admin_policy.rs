@@ -231,13 +231,13 @@ impl From<ClusterProtocol> for WrittenPort {
 }
 
 impl Checked for AdminNetworkPolicy {
-    fn not_in_files(&self) -> Mistake {
+    fn mistake_in_file(&self) -> Mistake {
         self.spec.0.unsupported_rule(PORTS)
     }
 }
 
 impl Checked for BaselineAdminNetworkPolicy {
-    fn not_in_files(&self) -> Mistake {
+    fn mistake_in_file(&self) -> Mistake {
         let BaselinePolicySpec(spec) = &self.spec;
         if self.metadata.name.as_str() != "default" {
             return Some((

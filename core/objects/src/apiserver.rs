@@ -6,8 +6,8 @@
 //! it. Each object is owned by its Node, so Kubernetes deletes it together with the Node.
 
 mod block;
-mod closed;
 mod endpoints;
+mod fail_closed;
 mod node;
 mod served;
 mod state;
@@ -20,10 +20,10 @@ use tartan_model::NodeId;
 use crate::meta::nullable;
 
 pub use block::{AddressBlock, AddressBlockKind, AddressBlockSpec};
-pub use closed::closed_object;
 pub use endpoints::{EndpointEntry, MAX_LABEL_BYTES, NodeEndpoints, NodeEndpointsKind};
+pub use fail_closed::fail_closed_object;
 pub use node::{KubeNode, KubeNodeSpec};
-pub use served::{closed_policy, read, read_pod};
+pub use served::{fail_closed_policy, read, read_pod};
 pub use state::{NodeState, NodeStateKind, NodeStateSpec};
 
 /// The label with the ID of the node that an object describes. Cloned machines, which share an ID, detect each other by
@@ -73,7 +73,7 @@ impl KubeMeta {
 
     /// Adds the label [`ID_LABEL`] with this node ID.
     #[must_use]
-    pub fn about(mut self, id: NodeId) -> KubeMeta {
+    pub fn with_node_id(mut self, id: NodeId) -> KubeMeta {
         self.labels.insert(ID_LABEL.into(), id.to_string());
         self
     }
@@ -116,7 +116,7 @@ pub struct StatusCondition {
     /// The condition's type, such as `Ready`.
     #[serde(rename = "type")]
     pub kind: String,
-    pub status: Truth,
+    pub status: ConditionStatus,
     /// A machine-readable reason for the status.
     pub reason: String,
     /// A human-readable explanation of the status.
@@ -131,15 +131,15 @@ pub struct StatusCondition {
 
 /// The `status` of a condition.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Truth {
+pub enum ConditionStatus {
     True,
     False,
     #[default]
     Unknown,
 }
 
-impl From<bool> for Truth {
-    fn from(holds: bool) -> Truth {
-        if holds { Truth::True } else { Truth::False }
+impl From<bool> for ConditionStatus {
+    fn from(holds: bool) -> ConditionStatus {
+        if holds { ConditionStatus::True } else { ConditionStatus::False }
     }
 }

@@ -27,10 +27,10 @@ use crate::written::{Ignored, OrEmpty};
 
 pub use addresses::AddressAnnotations;
 pub(crate) use check::{Checked, Mistake, refusal, refusal_in_file};
-pub use check::{Remark, Treatment, difference, warnings};
+pub use check::{Diagnostic, Treatment, difference, warnings};
 pub use configuration::{
-    Aggregation, BgpConfiguration, BgpConfigurationKind, BgpConfigurationSpec, GLOBAL, NamedCommunity,
-    OF_NODE, PrefixAdvertisement, ServiceRange,
+    Aggregation, BgpConfiguration, BgpConfigurationKind, BgpConfigurationSpec, GLOBAL, NODE_PREFIX,
+    NamedCommunity, PrefixAdvertisement, ServiceRange,
 };
 pub use felix::{
     FailsafePort, FelixConfiguration, FelixConfigurationKind, FelixSpec, KubeControllersConfiguration,

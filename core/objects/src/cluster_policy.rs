@@ -395,7 +395,7 @@ impl From<ClusterProtocol> for WrittenProtocol {
 }
 
 impl Checked for ClusterNetworkPolicy {
-    fn not_in_files(&self) -> Mistake {
+    fn mistake_in_file(&self) -> Mistake {
         self.spec.unsupported_rule(PROTOCOLS)
     }
 }

@@ -10,7 +10,7 @@ use tartan_model::Name;
 
 use crate::calico::{AddressAnnotations, Checked};
 use crate::erased;
-use crate::istio::note_proxy;
+use crate::istio::add_proxy_label;
 use crate::label::Labels;
 use crate::meta::{NamespaceMeta, ObjectMeta, nullable};
 use crate::policy::{MAX_PARTS, Parts, PolicyError, Protocol, is_port_name, port_number};
@@ -222,7 +222,7 @@ impl From<Namespace> for NamespaceObject {
 impl From<Pod> for PodObject {
     fn from(mut pod: Pod) -> PodObject {
         let sidecar = pod.metadata.annotations.istio_sidecar.as_ref();
-        note_proxy(&mut pod.metadata.labels, sidecar.is_some_and(|status| !status.is_empty()));
+        add_proxy_label(&mut pod.metadata.labels, sidecar.is_some_and(|status| !status.is_empty()));
         let named = |port: ContainerPort| {
             Some(NamedPort { name: port.name?, protocol: port.protocol, port: port.container_port })
         };

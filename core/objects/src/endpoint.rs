@@ -60,7 +60,7 @@ fn has_none(labels: &Labels) -> bool {
     "it has {addresses} addresses, {labels} labels, {ports} named ports and {names} other names, at most \
      {MAX_ADDRESSES}, {MAX_LABELS}, {MAX_PORTS} and {MAX_NAMES} are allowed"
 )]
-pub struct TooMuch {
+pub struct EndpointTooLarge {
     addresses: usize,
     labels: usize,
     ports: usize,
@@ -88,14 +88,14 @@ struct Written {
 }
 
 impl TryFrom<Written> for PublishedEndpoint {
-    type Error = TooMuch;
-    fn try_from(written: Written) -> Result<Self, TooMuch> {
+    type Error = EndpointTooLarge;
+    fn try_from(written: Written) -> Result<Self, EndpointTooLarge> {
         let Written { pod, network, mut addresses, labels, ports, service_account, mut names, mac, since_ms } =
             written;
         let has_many = addresses.len() > MAX_ADDRESSES || labels.len() > MAX_LABELS;
         if has_many || ports.len() > MAX_PORTS || names.len() > MAX_NAMES {
             let (addresses, labels) = (addresses.len(), labels.len());
-            return Err(TooMuch { addresses, labels, ports: ports.len(), names: names.len() });
+            return Err(EndpointTooLarge { addresses, labels, ports: ports.len(), names: names.len() });
         }
         // Save memory, because a cluster can have tens of thousands of endpoints.
         addresses.shrink_to_fit();
@@ -126,13 +126,13 @@ pub fn built_in_node_labels(name: &str) -> BTreeMap<String, String> {
 /// add.
 pub fn automatic_host_labels(mut of_node: Labels) -> Labels {
     let creator = ("projectcalico.org/created-by".to_owned(), "calico-kube-controllers".to_owned());
-    of_node.extend(selectable(&BTreeMap::from([creator])));
+    of_node.extend(valid_labels(&BTreeMap::from([creator])));
     of_node
 }
 
 /// Converts a container runtime's labels to policy labels. Drops labels that are invalid in Kubernetes, because no
 /// selector can match them.
-pub fn selectable(labels: &BTreeMap<String, String>) -> Labels {
+pub fn valid_labels(labels: &BTreeMap<String, String>) -> Labels {
     let label = |(key, value): (&String, &String)| {
         Some((LabelKey::try_from(key.clone()).ok()?, LabelValue::try_from(value.clone()).ok()?))
     };

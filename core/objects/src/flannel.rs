@@ -27,28 +27,28 @@ pub struct Imported {
     /// The resulting ClusterNetwork, ready to apply.
     pub network: Written,
     /// A note for each key that has a different meaning in Tartan, has no equivalent, or whose value was assumed.
-    pub words: Vec<Word>,
+    pub notes: Vec<Note>,
 }
 
 /// A note for the user about one configuration key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Word {
+pub struct Note {
     /// The key, as in `Backend.Port`.
     pub key: &'static str,
     /// The key's line and column, counted from 1, or `None` if the key is absent.
     pub at: Option<(usize, usize)>,
     /// The text of the note.
-    pub says: String,
+    pub message: String,
 }
 
-impl fmt::Display for Word {
+impl fmt::Display for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.key, self.says)
+        write!(f, "{}: {}", self.key, self.message)
     }
 }
 
 /// Formats a message as `FILE:LINE:COLUMN: MESSAGE`, or as `FILE: MESSAGE` if there is no position.
-pub fn within(file: &str, at: Option<(usize, usize)>, message: impl fmt::Display) -> String {
+pub fn with_position(file: &str, at: Option<(usize, usize)>, message: impl fmt::Display) -> String {
     match at {
         Some((line, column)) => format!("{file}:{line}:{column}: {message}"),
         None => format!("{file}: {message}"),
@@ -147,14 +147,14 @@ pub fn import(text: &str, name: &NetworkName) -> Result<Imported, FlannelError> 
     }
     let nftables = keys.flag("EnableNFTables")?;
     if nftables.is_some() {
-        keys.word(&mut words, "EnableNFTables", "not needed: Tartan always uses its own nftables tables");
+        keys.add_note(&mut words, "EnableNFTables", "not needed: Tartan always uses its own nftables tables");
     }
     let backend = Backend::take(&mut keys, &mut words)?;
     keys.unknown(&mut words);
-    words.push(Word {
+    words.push(Note {
         key: "masquerade",
         at: None,
-        says: "set to true, like --ip-masq in flannel's manifest; set false if your flanneld runs without that flag".into(),
+        message: "set to true, like --ip-masq in flannel's manifest; set false if your flanneld runs without that flag".into(),
     });
     let spec = Spec {
         preset: "flannel",
@@ -168,7 +168,7 @@ pub fn import(text: &str, name: &NetworkName) -> Result<Imported, FlannelError> 
     let metadata = Metadata { name: name.clone() };
     Ok(Imported {
         network: Written { api_version: API_VERSION, kind: "ClusterNetwork", metadata, spec },
-        words,
+        notes: words,
     })
 }
 
@@ -204,7 +204,7 @@ const V6: PoolKeys = PoolKeys {
 };
 
 impl PoolKeys {
-    fn pool(&self, keys: &mut Keys<'_>, words: &mut Vec<Word>) -> Result<Option<Pool>, FlannelError> {
+    fn pool(&self, keys: &mut Keys<'_>, words: &mut Vec<Note>) -> Result<Option<Pool>, FlannelError> {
         let enabled = keys.flag(self.enable)?;
         let texts = [self.network, self.min, self.max].map(|key| keys.text(key).map(|text| (key, text)));
         let [network, min, max] = texts;
@@ -216,7 +216,7 @@ impl PoolKeys {
                     "ignored, as in flannel, because {} is not true; set that key to import this range",
                     self.enable
                 );
-                keys.word(words, self.network, says);
+                keys.add_note(words, self.network, says);
             }
             return Ok(None);
         }
@@ -241,7 +241,7 @@ impl PoolKeys {
     }
 
     /// Parses the network's CIDR. Host bits are ignored, as in flannel.
-    fn range(&self, keys: &Keys<'_>, words: &mut Vec<Word>, text: &str) -> Result<Cidr, FlannelError> {
+    fn range(&self, keys: &Keys<'_>, words: &mut Vec<Note>, text: &str) -> Result<Cidr, FlannelError> {
         let wrong = || {
             keys.wrong(
                 self.network,
@@ -256,7 +256,7 @@ impl PoolKeys {
             return Err(wrong());
         }
         if range.first() != address {
-            keys.word(words, self.network, format!("{text} is read as {range}: host bits are ignored"));
+            keys.add_note(words, self.network, format!("{text} is read as {range}: host bits are ignored"));
         }
         Ok(range)
     }
@@ -264,14 +264,14 @@ impl PoolKeys {
     fn bounds(
         &self,
         keys: &Keys<'_>,
-        words: &mut Vec<Word>,
+        words: &mut Vec<Note>,
         pool: Pool,
         written: [(&'static str, Option<String>); 2],
     ) -> Result<Pool, FlannelError> {
         let [(_, min), (_, max)] = &written;
         if min.as_deref().is_none_or(str::is_empty) {
             let says = "not set: flannel skips the first block, but Tartan allocates it too".to_string();
-            words.push(Word { key: self.min, at: None, says });
+            words.push(Note { key: self.min, at: None, message: says });
         }
         let mut bounds = [None, None];
         for (bound, (key, text)) in bounds.iter_mut().zip([(self.min, min), (self.max, max)]) {

@@ -57,7 +57,7 @@ pub fn has_proxy(labels: &Labels) -> bool {
 
 /// Sets [`PROXY_LABEL`] to `istio` if the pod has an injected sidecar or is an Istio gateway. An existing value of the
 /// label is kept.
-pub(crate) fn note_proxy(labels: &mut Labels, has_sidecar: bool) {
+pub(crate) fn add_proxy_label(labels: &mut Labels, has_sidecar: bool) {
     let (managed, _) = MANAGED;
     let is_gateway = labels.get(managed).is_some_and(|controller| controller.as_str() == GATEWAY_CONTROLLER);
     if !has_sidecar && !is_gateway {
@@ -124,7 +124,7 @@ mod tests {
     fn istio_pods_get_the_proxy_label_unless_it_is_already_set() {
         let noted = |of: &[(&str, &str)], has_sidecar: bool| {
             let mut labels = labels(of);
-            note_proxy(&mut labels, has_sidecar);
+            add_proxy_label(&mut labels, has_sidecar);
             labels.get(PROXY_LABEL).map(|proxy| proxy.as_str().to_owned())
         };
         assert_eq!(noted(&[("app", "web")], true).as_deref(), Some("istio"));

@@ -9,7 +9,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-pub use change::{LabelChange, NoChange};
+pub use change::{InvalidLabelChange, LabelChange};
 
 /// Maximum number of labels on an object.
 pub const MAX_LABELS: usize = 256;

@@ -89,7 +89,7 @@ pub struct Source {
 /// The error for a string that is not of the form `FILE:LINE`.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("expected FILE:LINE")]
-pub struct NoSource;
+pub struct InvalidSource;
 
 impl Source {
     /// Returns a source position. Only the end of a very long file name is kept.
@@ -103,16 +103,16 @@ impl Source {
 }
 
 impl FromStr for Source {
-    type Err = NoSource;
-    fn from_str(text: &str) -> Result<Source, NoSource> {
-        let (file, line) = text.rsplit_once(':').ok_or(NoSource)?;
-        Ok(Source::new(file, line.parse().map_err(|_| NoSource)?))
+    type Err = InvalidSource;
+    fn from_str(text: &str) -> Result<Source, InvalidSource> {
+        let (file, line) = text.rsplit_once(':').ok_or(InvalidSource)?;
+        Ok(Source::new(file, line.parse().map_err(|_| InvalidSource)?))
     }
 }
 
 impl TryFrom<String> for Source {
-    type Error = NoSource;
-    fn try_from(text: String) -> Result<Source, NoSource> {
+    type Error = InvalidSource;
+    fn try_from(text: String) -> Result<Source, InvalidSource> {
         text.parse()
     }
 }

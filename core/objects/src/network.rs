@@ -1,10 +1,10 @@
 //! ClusterNetwork: the object that configures a pod network for all nodes.
 
+mod extended_settings;
 mod fast_path;
 mod metadata;
 mod preset;
 mod settings;
-mod transport;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,11 +19,11 @@ use thiserror::Error;
 pub use crate::bgp::{Bgp, BgpRole, BgpRouter, MAX_BGP_PEERS};
 use crate::calico::{Checked, ObjectSelector};
 use crate::written::Ignored;
+pub use extended_settings::{ExtendedSettings, SeparateSettings};
 pub use fast_path::FastPath;
 pub use metadata::Metadata;
 pub use preset::Preset;
 pub use settings::Settings;
-pub use transport::{SeparateSettings, Transport};
 
 /// The API version of the objects that Tartan defines.
 pub const API_VERSION: &str = "tartan.dev/v1alpha1";
@@ -497,7 +497,7 @@ impl Network {
 
     /// Returns true if all new pods on this node get an address of this family. That needs a pool of the family that is
     /// open to all pods, unless no pool at all assigns addresses automatically.
-    pub fn gives(&self, family: Family) -> bool {
+    pub fn assigns_family(&self, family: Family) -> bool {
         let is_open = |pool: &Pool| matches!(pool.access(), PoolAccess::All | PoolAccess::Selected);
         let has_open = self.pools.iter().any(is_open);
         let mut giving = self.pools.iter().filter(|pool| !has_open || pool.access() == PoolAccess::All);

@@ -13,7 +13,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use tartan_model::Name;
 use thiserror::Error;
 
-use crate::calico::{Checked, Remark, refusal_in_file};
+use crate::calico::{Checked, Diagnostic, refusal_in_file};
 use crate::cluster_policy::ClusterPolicySpec;
 use crate::meta::Source;
 use crate::network::NetworkError;
@@ -21,7 +21,7 @@ use crate::network::NetworkError;
 pub(crate) use define::ObjectReader;
 pub use define::ObjectType;
 pub use key::ObjectKey;
-pub use kind::NoKind;
+pub use kind::UnknownKind;
 pub use table::{Object, ObjectKind, PolicyObject, PolicyObjectKind};
 pub use yaml::{AliasBudget, from_yaml, options, reason};
 
@@ -58,7 +58,7 @@ impl Object {
     }
 
     /// Returns true if the objects are equal, ignoring the file and line that each was applied from.
-    pub fn says_the_same(&self, other: &Object) -> bool {
+    pub fn eq_ignoring_source(&self, other: &Object) -> bool {
         self == other || self.clone().from_source(None) == other.clone().from_source(None)
     }
 }
@@ -76,12 +76,12 @@ impl PolicyObject {
 
     /// Returns the reason why Calico and `tartan apply` reject this object, if any. An object that is already stored
     /// stays in force despite the error.
-    pub fn hazard(&self) -> Option<String> {
+    pub fn rejection_reason(&self) -> Option<String> {
         let mistake = match self {
-            PolicyObject::CalicoNetworkPolicy(policy) => policy.not_in_files(),
-            PolicyObject::GlobalNetworkPolicy(policy) => policy.not_in_files(),
-            PolicyObject::Profile(profile) => profile.not_in_files(),
-            PolicyObject::Tier(tier) => tier.not_in_files(),
+            PolicyObject::CalicoNetworkPolicy(policy) => policy.mistake_in_file(),
+            PolicyObject::GlobalNetworkPolicy(policy) => policy.mistake_in_file(),
+            PolicyObject::Profile(profile) => profile.mistake_in_file(),
+            PolicyObject::Tier(tier) => tier.mistake_in_file(),
             _ => None,
         };
         mistake.map(|(_, reason)| reason)
@@ -220,7 +220,7 @@ impl Document<'_> {
         let object: T = self.read(file)?;
         match refusal_in_file(&object, self.text) {
             None => Ok(object),
-            Some(Remark { line, column, message: reason }) => {
+            Some(Diagnostic { line, column, message: reason }) => {
                 Err(ObjectError::Text { file: file.into(), line: self.offset + line, column, reason })
             }
         }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tartan_model::{Name, ObjectName, Order};
-use tartan_objects::call::{CallMatch, Pattern, TextMatch};
+use tartan_objects::http::{Pattern, RequestMatch, TextMatch};
 use tartan_objects::istio::{
     AuthorizationAction, AuthorizationRule, AuthorizationSpec, HBONE, ISTIO, Operation, PROXY_LABEL,
     PROXY_PORTS, ROOT_NAMESPACE, Source, TRUST_DOMAIN, TargetRef,
@@ -207,18 +207,18 @@ fn traffic(operation: &Operation, action: Action, is_known_to_ztunnel: bool) -> 
     Traffic { protocol: TCP, server, client: PortSet::default() }
 }
 
-fn call(operation: &Operation, needs_istio: bool) -> Option<Arc<CallMatch>> {
+fn call(operation: &Operation, needs_istio: bool) -> Option<Arc<RequestMatch>> {
     let texts = |any_of: &[String], none_of: &[String], pattern: fn(&str) -> Pattern| {
         let patterns = |texts: &[String]| texts.iter().map(|text| pattern(text)).collect();
         TextMatch { any_of: patterns(any_of), none_of: patterns(none_of) }
     };
-    let request_match = CallMatch {
+    let request_match = RequestMatch {
         methods: texts(&operation.methods, &operation.not_methods, pattern),
         paths: texts(&operation.paths, &operation.not_paths, path_pattern),
         hosts: texts(&operation.hosts, &operation.not_hosts, |host| pattern(&host.to_ascii_lowercase())),
         is_left_to_istio: needs_istio || !operation.others.is_empty(),
     };
-    (request_match != CallMatch::default()).then(|| Arc::new(decode_path_patterns(request_match)))
+    (request_match != RequestMatch::default()).then(|| Arc::new(decode_path_patterns(request_match)))
 }
 
 fn pattern(text: &str) -> Pattern {

@@ -8,7 +8,7 @@ use tartan_model::{Cidr, Direction, Family, Name, ObjectName, Order, ProtocolNum
 use tartan_objects::calico::{
     CalicoPolicySpec, CalicoRule, EntityRule, IcmpMatch, ObjectSelector, ProfileSpec, ServiceAccountMatch,
 };
-use tartan_objects::call::CallMatch;
+use tartan_objects::http::RequestMatch;
 use tartan_objects::policy::{Direction as Type, Ports as WrittenPorts};
 
 use crate::Selector;
@@ -134,7 +134,7 @@ fn rule(
         traffic: traffic(written),
         own: remote(own, namespace),
         peers: remote(peer, namespace).map(|remote| vec![remote]),
-        request: written.http.as_ref().map(|http| Arc::new(decode_path_patterns(CallMatch::from(http)))),
+        request: written.http.as_ref().map(|http| Arc::new(decode_path_patterns(RequestMatch::from(http)))),
         ..Rule::new(number, written.action.into())
     };
     let rule = if rule.request.is_some() { rule.restricted_to_tcp() } else { rule };

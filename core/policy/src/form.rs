@@ -10,7 +10,7 @@ use serde::Serialize;
 use tartan_model::{Cidr, Family, Name, ObjectName, Order};
 pub use tartan_model::{Direction, Stage, StageVerdict, Verdict};
 use tartan_objects::calico::RuleAction;
-use tartan_objects::call::CallMatch;
+use tartan_objects::http::RequestMatch;
 use tartan_objects::label::Labels;
 use tartan_objects::object::PolicyObjectKind;
 
@@ -176,7 +176,7 @@ pub struct Rule {
     /// Conditions on the peer (the other end of the connection), of which one must match. `None` matches any peer.
     pub peers: Option<Vec<PeerMatch>>,
     /// Condition on the HTTP request. Only a proxy can check it.
-    pub request: Option<Arc<CallMatch>>,
+    pub request: Option<Arc<RequestMatch>>,
     /// Selector for the service account that the client's certificate names. Only a proxy can check it.
     pub certificate: Option<Selector>,
 }

@@ -367,13 +367,13 @@ fn required_labels(selector: &Selector, count: &impl Fn(&LabelTerm) -> usize) ->
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test that cannot go on stops")]
 mod tests {
-    use tartan_objects::endpoint::selectable;
+    use tartan_objects::endpoint::valid_labels;
 
     use super::*;
 
     #[test]
     fn endpoints_with_identical_labels_share_a_group() {
-        let own = ["a", "b"].map(|app| selectable(&[("app".to_owned(), app.to_owned())].into()));
+        let own = ["a", "b"].map(|app| valid_labels(&[("app".to_owned(), app.to_owned())].into()));
         let labels = |slot: Slot| {
             Some(EndpointLabels {
                 own: &own[usize::from(slot.is_multiple_of(3))],

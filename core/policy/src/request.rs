@@ -3,7 +3,7 @@
 mod path;
 
 use tartan_model::ObjectName;
-use tartan_objects::call::{CallMatch, HttpRequest, Pattern, TextMatch};
+use tartan_objects::http::{HttpRequest, Pattern, RequestMatch, TextMatch};
 
 use crate::form::Action;
 
@@ -51,9 +51,9 @@ impl From<&HttpRequest> for NormalizedRequest {
 ///
 /// Matching fails closed. An unknown value matches deny rules and no others. If servers may interpret a method, path or
 /// host in several ways, a deny rule matches if any interpretation does, and other rules match only if all do.
-pub fn matches_request(condition: &CallMatch, call: &ProxyRequest, action: Action) -> bool {
+pub fn matches_request(condition: &RequestMatch, call: &ProxyRequest, action: Action) -> bool {
     let denies = action == Action::Deny;
-    let CallMatch { methods, paths, hosts, is_left_to_istio } = condition;
+    let RequestMatch { methods, paths, hosts, is_left_to_istio } = condition;
     // The rule has conditions that only Istio can check. An Istio proxy enforces the whole rule itself, so a deny rule
     // need not match here. With any other proxy, fail closed: only deny rules can match.
     if *is_left_to_istio && call.by_istio == denies {
@@ -171,7 +171,7 @@ fn matches_template(template: &str, path: &str) -> bool {
 
 /// Percent-decodes the path patterns of a condition, so that they can be compared with decoded request paths. A pattern
 /// with an encoded slash becomes two patterns, because such a request has two interpretations.
-pub(crate) fn decode_path_patterns(mut condition: CallMatch) -> CallMatch {
+pub(crate) fn decode_path_patterns(mut condition: RequestMatch) -> RequestMatch {
     let decoders: [fn(&str) -> Option<String>; 2] = [path::decoded, path::decoded_in_segments];
     let interpretations = |pattern: &Pattern| {
         let read = |decoded: fn(&str) -> Option<String>| {
@@ -200,8 +200,8 @@ fn with_text(pattern: &Pattern, change: impl Fn(&str) -> String) -> Pattern {
 }
 
 /// Formats a request condition for display, for example `GET,HEAD /api/**`. Excluded values are prefixed with `!`.
-pub(crate) fn describe_condition(condition: &CallMatch) -> String {
-    let CallMatch { methods, paths, hosts, is_left_to_istio } = condition;
+pub(crate) fn describe_condition(condition: &RequestMatch) -> String {
+    let RequestMatch { methods, paths, hosts, is_left_to_istio } = condition;
     let mut words = format!("{} {}", format_patterns(methods), format_patterns(paths));
     if !hosts.is_any() {
         words += &format!(" at {}", format_patterns(hosts));
@@ -244,8 +244,10 @@ mod tests {
     #[test]
     fn path_templates_and_host_patterns_match() {
         let paths = |template: &str, path: &str| {
-            let condition =
-                CallMatch { paths: only(&[Pattern::Template(template.into())]), ..CallMatch::default() };
+            let condition = RequestMatch {
+                paths: only(&[Pattern::Template(template.into())]),
+                ..RequestMatch::default()
+            };
             matches_request(&condition, &call(&format!("GET {path}"), false), Action::Allow)
         };
         for (template, path, expected) in [
@@ -261,7 +263,7 @@ mod tests {
             assert_eq!(paths(template, path), expected, "{template} {path}");
         }
         let hosts = only(&[Pattern::Ends(".example.com".into()), Pattern::Exact("example.com:8080".into())]);
-        let condition = CallMatch { hosts, ..CallMatch::default() };
+        let condition = RequestMatch { hosts, ..RequestMatch::default() };
         let of_host =
             |host: &str| matches_request(&condition, &call(&format!("GET {host}/"), false), Action::Allow);
         let found = ["Shop.Example.com", "shop.example.com:80", "example.com:8080", "example.com", ""];
@@ -270,34 +272,34 @@ mod tests {
 
     #[test]
     fn unknown_values_match_only_deny_rules() {
-        let both = |condition: &CallMatch, call: &ProxyRequest| {
+        let both = |condition: &RequestMatch, call: &ProxyRequest| {
             [Action::Allow, Action::Deny].map(|action| matches_request(condition, call, action))
         };
         let paths = only(&[Pattern::Prefix("/api".into())]);
-        let condition = CallMatch { paths, ..CallMatch::default() };
+        let condition = RequestMatch { paths, ..RequestMatch::default() };
         assert_eq!(both(&condition, &call("GET /api/x", false)), [true; 2]);
         assert_eq!(both(&condition, &call("GET /x", false)), [false; 2]);
         assert_eq!(both(&condition, &call("GET /api%2", false)), [false, true]);
         assert_eq!(both(&condition, &ProxyRequest { http: None, by_istio: false }), [false, true]);
-        let get = CallMatch { methods: only(&[Pattern::Exact("GET".into())]), ..CallMatch::default() };
+        let get = RequestMatch { methods: only(&[Pattern::Exact("GET".into())]), ..RequestMatch::default() };
         assert_eq!(both(&get, &call("GET /api%2", false)), [true; 2], "the rule has no path condition");
         let admin = vec![Pattern::Exact("admin.example.com".into())];
         let others = TextMatch { any_of: Vec::new(), none_of: admin.clone() };
         for hosts in [only(&admin), others] {
-            let condition = CallMatch { hosts, ..CallMatch::default() };
+            let condition = RequestMatch { hosts, ..RequestMatch::default() };
             for host in ["admin.example.com.", "Admin.example.com.:8080"] {
                 let found = both(&condition, &call(&format!("GET {host}/"), false));
                 assert_eq!(found, [false, true], "{host} {condition:?}");
             }
         }
-        let more = CallMatch { is_left_to_istio: true, ..get };
+        let more = RequestMatch { is_left_to_istio: true, ..get };
         assert_eq!(both(&more, &call("GET /", true)), [true, false]);
         assert_eq!(both(&more, &call("GET /", false)), [false, true]);
         assert_eq!(both(&more, &call("POST /", false)), [false; 2]);
     }
 
     /// Asserts for each request whether it matches `[an allow rule, a deny rule]` with this condition.
-    fn assert_matches(condition: &CallMatch, requests: &[(&str, [bool; 2])]) {
+    fn assert_matches(condition: &RequestMatch, requests: &[(&str, [bool; 2])]) {
         for (request, expected) in requests {
             let call = call(request, false);
             let found = [Action::Allow, Action::Deny].map(|action| matches_request(condition, &call, action));
@@ -308,7 +310,7 @@ mod tests {
     #[test]
     fn host_pattern_may_have_a_trailing_dot() {
         for pattern in [Pattern::Exact("web.example.".into()), Pattern::Ends(".example.".into())] {
-            let condition = CallMatch { hosts: only(&[pattern]), ..CallMatch::default() };
+            let condition = RequestMatch { hosts: only(&[pattern]), ..RequestMatch::default() };
             assert_matches(
                 &condition,
                 &[("GET web.example./", [true; 2]), ("GET web.example.:80/", [true; 2])],
@@ -318,8 +320,10 @@ mod tests {
                 &[("GET web.example/", [false, true]), ("GET web.other./", [false; 2])],
             );
         }
-        let any_port =
-            CallMatch { hosts: only(&[Pattern::Begins("web.example.:".into())]), ..CallMatch::default() };
+        let any_port = RequestMatch {
+            hosts: only(&[Pattern::Begins("web.example.:".into())]),
+            ..RequestMatch::default()
+        };
         assert_matches(
             &any_port,
             &[("GET web.example.:80/", [true; 2]), ("GET web.example:80/", [false, true])],
@@ -329,7 +333,7 @@ mod tests {
     #[test]
     fn method_case_cannot_bypass_a_rule() {
         let delete = vec![Pattern::Exact("DELETE".into())];
-        let of = |methods: TextMatch| CallMatch { methods, ..CallMatch::default() };
+        let of = |methods: TextMatch| RequestMatch { methods, ..RequestMatch::default() };
         assert_matches(&of(only(&delete)), &[("DELETE /", [true; 2]), ("delete /", [false, true])]);
         let others = of(TextMatch { any_of: Vec::new(), none_of: delete });
         assert_matches(
@@ -343,7 +347,7 @@ mod tests {
     #[test]
     fn encoded_slash_is_read_as_separator_and_as_data() {
         let of = |pattern: Pattern| {
-            decode_path_patterns(CallMatch { paths: only(&[pattern]), ..CallMatch::default() })
+            decode_path_patterns(RequestMatch { paths: only(&[pattern]), ..RequestMatch::default() })
         };
         let one_segment = of(Pattern::Template("/users/{*}".into()));
         let unclear = [false, true];
@@ -358,10 +362,10 @@ mod tests {
     #[test]
     fn conditions_are_formatted_for_display() {
         let word = |text: &str| Pattern::Exact(text.into());
-        let mut condition = CallMatch {
+        let mut condition = RequestMatch {
             methods: only(&[word("GET"), word("HEAD")]),
             paths: only(&[Pattern::Prefix("/api/".into()), Pattern::Begins("/v".into())]),
-            ..CallMatch::default()
+            ..RequestMatch::default()
         };
         assert_eq!(describe_condition(&condition), "GET,HEAD /api/**,/v*");
         condition.methods = TextMatch { any_of: Vec::new(), none_of: vec![word("DELETE")] };

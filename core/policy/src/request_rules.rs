@@ -4,7 +4,7 @@
 use std::mem::take;
 use std::sync::Arc;
 
-use tartan_objects::call::CallMatch;
+use tartan_objects::http::RequestMatch;
 
 use crate::Selector;
 use crate::engine::{Engine, Key};
@@ -38,7 +38,7 @@ struct RequestTier {
 struct RequestRule {
     action: Action,
     step: Step,
-    call: Option<Arc<CallMatch>>,
+    call: Option<Arc<RequestMatch>>,
     /// The selector that the client's certificate must match. Set only if the certificate is unknown.
     certificate: Option<Selector>,
 }
@@ -211,7 +211,7 @@ impl<K: Key> RuleMatcher<'_, K> {
         &self,
         rule: &Rule,
         certificate: &Certificate,
-    ) -> Option<(Option<Arc<CallMatch>>, Option<Selector>)> {
+    ) -> Option<(Option<Arc<RequestMatch>>, Option<Selector>)> {
         if !self.matches_connection(rule) || (!self.is_proxied && !rule.applies_to_connection(false)) {
             return None;
         }

@@ -118,7 +118,7 @@ pub(crate) fn policy(gateway: &ObjectName, tier: &str) -> Policy {
 mod tests {
     use std::collections::BTreeMap;
 
-    use tartan_objects::endpoint::selectable;
+    use tartan_objects::endpoint::valid_labels;
 
     use super::*;
     use crate::labels::EndpointLabels;
@@ -143,7 +143,7 @@ mod tests {
         ];
         let shop: Name = "shop".parse().unwrap();
         for (own, inherited, expected) in cases {
-            let (own, inherited) = (selectable(&texts(own)), texts(inherited));
+            let (own, inherited) = (valid_labels(&texts(own)), texts(inherited));
             let used = used_by(&own, &shop, Some(&inherited));
             assert_eq!(used.as_ref().map(ToString::to_string).as_deref(), expected, "{own:?} {inherited:?}");
             let labels = EndpointLabels {

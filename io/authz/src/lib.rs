@@ -13,7 +13,7 @@ mod server;
 
 use std::net::SocketAddr;
 
-use tartan_objects::call::HttpRequest;
+use tartan_objects::http::HttpRequest;
 
 pub use call::{MAX_CALLS, MAX_MESSAGE};
 pub use reply::{Answer, Reply};

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use prost::Message;
-use tartan_objects::call::HttpRequest;
+use tartan_objects::http::HttpRequest;
 
 use crate::Check;
 use crate::forwarded::last_uri;

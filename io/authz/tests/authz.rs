@@ -7,8 +7,6 @@
     reason = "a test that cannot go on stops"
 )]
 
-mod proxy;
-
 use std::io::Read;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
@@ -16,8 +14,8 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use proxy::{CHECK, OK, Proxy, UNAVAILABLE, field, framed, header, peer, request};
 use tartan_authz::{Answer, Check, Judge, MAX_CALLS, MAX_CONNECTIONS, MAX_MESSAGE, Reply, Server};
+use tartan_testkit::authz_client::{CHECK, OK, Proxy, UNAVAILABLE, field, framed, header, peer, request};
 use tempfile::TempDir;
 
 /// Status codes of gRPC.

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: GPL-2.0-only OR Apache-2.0
 //
-// The guard of a pod's link. It makes the same checks as the nftables rules of the tables inet and arp in core/dataplane/src/guards.rs,
+// The guard of a pod's link. It makes the same checks as the nftables rules of the tables inet and arp in core/dataplane/src/antispoof.rs,
 // which gives the reason for each. guard.bpf.c runs it alone, and cache.bpf.c after the flow cache.
 
 #pragma once

@@ -2,7 +2,9 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use tartan_dataplane::{ElementValue, Protocol, Reason};
+use tartan_dataplane::antispoof::{CONTROL_PORTS, MACS, NODES, SOURCES, TUNNEL_PORTS, VNIS};
+use tartan_dataplane::nftables::Value;
+use tartan_dataplane::{Element, Protocol, Reason};
 use tartan_model::{IfName, Mac};
 
 /// A map that the programs use as a set.
@@ -43,39 +45,29 @@ pub(crate) enum Place {
 }
 
 /// Returns the place of an element; `link` is the index of the pod's link that it names. None if no program uses it.
-pub(crate) fn place(element: &ElementValue, link: u32) -> Option<Place> {
+pub(crate) fn place(element: &Element, link: u32) -> Option<Place> {
     let port = |protocol: Protocol, port: u16, bit| {
         let first = if protocol == Protocol::Udp { PORTS } else { 0 };
-        Some(Place::Port(first + usize::from(port.to_be()), bit))
+        Place::Port(first + usize::from(port.to_be()), bit)
     };
-    match element {
-        ElementValue::Mac(_, mac) => Some(Place::Key(Set::Frames, frame(link, *mac))),
-        ElementValue::Source(_, mac, of) => {
-            Some(Place::Key(Set::Sources, [frame(link, *mac), address(*of)].concat()))
+    Some(match *element.values {
+        [_, Value::Mac(mac)] if element.is_in(&MACS) => Place::Key(Set::Frames, frame(link, mac)),
+        [_, Value::Mac(mac), Value::Address(of)] if SOURCES.has(element) => {
+            Place::Key(Set::Sources, [frame(link, mac), address(of)].concat())
         }
-        ElementValue::Node(of) => Some(Place::Key(Set::Nodes, address(*of))),
-        ElementValue::Tunnel(protocol, number) => port(*protocol, *number, TUNNEL_PORT),
-        ElementValue::Control(protocol, number) => port(*protocol, *number, CONTROL_PORT),
-        ElementValue::Vxlan(number, vni) => {
-            let [_, vni @ ..] = u32::from(*vni).to_be_bytes();
-            let key = [&number.to_be_bytes()[..], &[0; 2], &vni, &[0]].concat();
-            Some(Place::Key(Set::Vnis, key))
+        [Value::Address(of)] if NODES.has(element) => Place::Key(Set::Nodes, address(of)),
+        [Value::Protocol(protocol), Value::Port(number)] if element.is_in(&TUNNEL_PORTS) => {
+            port(protocol, number, TUNNEL_PORT)
         }
-        // Only nftables rules use these.
-        ElementValue::Port(_)
-        | ElementValue::Masquerade(..)
-        | ElementValue::NoMasquerade(..)
-        | ElementValue::CrossNetwork(..)
-        | ElementValue::ServiceRange(_)
-        | ElementValue::HostPort { .. }
-        | ElementValue::Itself(_)
-        | ElementValue::ExtraSource(..)
-        | ElementValue::Internal(..)
-        | ElementValue::EncryptedVxlan(..)
-        | ElementValue::EncryptedRange(_)
-        | ElementValue::Receiver(..)
-        | ElementValue::LocalPod(_) => None,
-    }
+        [Value::Protocol(protocol), Value::Port(number)] if element.is_in(&CONTROL_PORTS) => {
+            port(protocol, number, CONTROL_PORT)
+        }
+        [Value::Port(number), Value::Vni(vni)] if element.is_in(&VNIS) => {
+            let [_, vni @ ..] = u32::from(vni).to_be_bytes();
+            Place::Key(Set::Vnis, [&number.to_be_bytes()[..], &[0; 2], &vni, &[0]].concat())
+        }
+        _ => return None,
+    })
 }
 
 /// Returns the slot of a link in the cache of sources.

@@ -1,6 +1,6 @@
 //! Tartan's BPF programs: the [`Guards`] of routed pods and the node, and the [`FlowCache`].
 //!
-//! The guards make the checks of the nftables rules in table inet (`core/dataplane/src/guards.rs`) at less cost per packet. A classifier
+//! The guards make the checks of the nftables rules in table inet (`core/dataplane/src/antispoof.rs`) at less cost per packet. A classifier
 //! on each pod's link checks what the pod sends; programs at netfilter's hook `input` check packets to the node. The
 //! classifiers live as long as their link. Pins in a BPF file system keep the programs at the hook while no agent runs.
 
@@ -20,7 +20,7 @@ use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
 use libbpf_rs::{Link, NetfilterOpts, Object, ObjectBuilder, ProgramMut};
-use tartan_dataplane::ElementValue;
+use tartan_dataplane::Element;
 use thiserror::Error;
 
 pub use crate::bytes::{CachedBytes, connection_id};
@@ -126,7 +126,7 @@ impl Guards {
     ///
     /// # Errors
     /// When a map is full.
-    pub fn insert(&self, element: &ElementValue, link: u32) -> Result<(), BpfError> {
+    pub fn insert(&self, element: &Element, link: u32) -> Result<(), BpfError> {
         self.maps.insert(element, link)
     }
 
@@ -134,7 +134,7 @@ impl Guards {
     ///
     /// # Errors
     /// When the kernel refuses.
-    pub fn remove(&self, element: &ElementValue, link: u32) -> Result<(), BpfError> {
+    pub fn remove(&self, element: &Element, link: u32) -> Result<(), BpfError> {
         self.maps.remove(element, link)
     }
 
@@ -246,7 +246,7 @@ fn attach_to_hook(program: &ProgramMut<'_>, family: i32) -> Result<Link, BpfErro
         let options = NetfilterOpts {
             protocol_family: family,
             hooknum: libbpf_rs::NF_INET_LOCAL_IN,
-            priority: tartan_dataplane::PRIORITY + offset,
+            priority: tartan_dataplane::reserved::priority::GUARDS + offset,
             ..NetfilterOpts::default()
         };
         match program.attach_netfilter_with_opts(options) {

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use libbpf_rs::{ErrorKind, MapCore, MapFlags, MapHandle, Object};
 use nix::time::{ClockId, clock_gettime};
-use tartan_dataplane::{ElementValue, Reason};
+use tartan_dataplane::antispoof::{NODES, SOURCES};
+use tartan_dataplane::nftables::Value;
+use tartan_dataplane::{Element, Reason};
 use tartan_model::{IfName, Mac};
 
 use crate::keys::{self, CachedSources, Place, Set};
@@ -65,7 +67,7 @@ impl Maps {
     }
 
     /// Adds an element that names a link by this index.
-    pub(crate) fn insert(&self, element: &ElementValue, link: u32) -> Result<(), BpfError> {
+    pub(crate) fn insert(&self, element: &Element, link: u32) -> Result<(), BpfError> {
         self.update_set(element, link, true)?;
         // The programs look up in the sets what the cache does not have.
         if let Err(error) = self.update_cache(element, link, true) {
@@ -75,12 +77,12 @@ impl Maps {
     }
 
     /// Removes an element that names a link by this index.
-    pub(crate) fn remove(&self, element: &ElementValue, link: u32) -> Result<(), BpfError> {
+    pub(crate) fn remove(&self, element: &Element, link: u32) -> Result<(), BpfError> {
         self.update_cache(element, link, false)?;
         self.update_set(element, link, false)
     }
 
-    fn update_set(&self, element: &ElementValue, link: u32, present: bool) -> Result<(), BpfError> {
+    fn update_set(&self, element: &Element, link: u32, present: bool) -> Result<(), BpfError> {
         match keys::place(element, link) {
             Some(Place::Key(set, key)) => {
                 let Some(map) = self.sets.get(set as usize) else { return Ok(()) };
@@ -110,10 +112,12 @@ impl Maps {
         to("write the BPF port map", self.ports.update(&key, &ports, MapFlags::ANY))
     }
 
-    fn update_cache(&self, element: &ElementValue, link: u32, present: bool) -> Result<(), BpfError> {
-        match element {
-            ElementValue::Source(_, mac, address) => self.update_source_cache(link, *mac, *address, present),
-            ElementValue::Node(address) => self.update_node_cache(*address, present),
+    fn update_cache(&self, element: &Element, link: u32, present: bool) -> Result<(), BpfError> {
+        match *element.values {
+            [_, Value::Mac(mac), Value::Address(address)] if SOURCES.has(element) => {
+                self.update_source_cache(link, mac, address, present)
+            }
+            [Value::Address(address)] if NODES.has(element) => self.update_node_cache(address, present),
             _ => Ok(()),
         }
     }

@@ -112,7 +112,7 @@ impl Kernel {
     fn apply_ruleset(&mut self, steps: &[Step]) -> Vec<StepResult> {
         let Some(filter) = &mut self.filter else { return vec![Err(no_filter()); steps.len()] };
         let mut answers = filter.ruleset.apply(steps);
-        self.pending.rows.extend(filter.ruleset.take_notices());
+        self.pending.rows.append(&mut filter.ruleset.tables.notices);
         self.update_programs(steps, &mut answers);
         self.delete_stale_host_port_connections(steps, &answers);
         if steps.iter().any(|step| step.key() == Key::Ruleset) {
@@ -134,7 +134,7 @@ impl Kernel {
 
     fn apply_sysctls(&mut self, steps: &[Step]) -> Vec<StepResult> {
         let answers = steps.iter().map(|step| self.apply_sysctl(step)).collect();
-        if steps.iter().any(|step| matches!(step.key(), Key::Sysctl(key) if key.on().is_none())) {
+        if steps.iter().any(|step| matches!(step.key(), Key::Sysctl(key) if key.managed_link().is_none())) {
             self.set_docker_forward_policy();
         }
         answers
@@ -363,7 +363,7 @@ impl Unguarded {
         for (step, _) in steps.iter().zip(answers).filter(|(_, answer)| answer.is_err()) {
             match step.key() {
                 Key::Ruleset | Key::Policy(_) => self.all = true,
-                Key::Element(element) => self.links.extend(element.value.link().cloned()),
+                Key::Element(element) => self.links.extend(element.link().cloned()),
                 _ => {}
             }
             self.tunnels |= match step {
@@ -391,7 +391,7 @@ impl Unguarded {
 fn requires_encryption(row: &Row) -> bool {
     match row {
         Row::Ruleset(ruleset) => ruleset.refuses_plain,
-        Row::Element(element) => element.value.refuses_plain(),
+        Row::Element(element) => tartan_dataplane::plain::requires_encryption(element),
         _ => false,
     }
 }
@@ -446,7 +446,7 @@ fn names(step: &Step) -> impl Iterator<Item = &IfName> {
         Row::Link(link) => (Some(&link.name), link.master.as_ref()),
         _ => (None, None),
     };
-    old.into_iter().flat_map(Row::on).chain(row.on()).chain(link).chain(master)
+    old.into_iter().flat_map(Row::links).chain(row.links()).chain(link).chain(master)
 }
 
 /// Returns a query for the result of a step, if the kernel does not report that result in time.
@@ -493,7 +493,7 @@ fn first_refusal(plan: &[PlannedRequest], results: Vec<Result<(), Refused>>) -> 
 
 /// Builds the requests that remove a row. If the row's link no longer exists, the row was deleted with it.
 fn remove(row: &Row, links: &LinksByName) -> Vec<PlannedRequest> {
-    let mut indexes = row.on().map(|name| links.index(name)).peekable();
+    let mut indexes = row.links().map(|name| links.index(name)).peekable();
     let needs_link = indexes.peek().is_some();
     let link = indexes.find_map(Result::ok);
     match (row, link) {

@@ -17,7 +17,8 @@ use netlink_sys::Socket;
 use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::{TimeVal, TimeValLike};
 use tartan_dataplane::Connection;
-use tartan_dataplane::policy::{Epoch, MARK_MASK};
+use tartan_dataplane::policy::Epoch;
+use tartan_dataplane::reserved::mark;
 
 pub use events::{ConnectionEvents, FlowLogError};
 pub use sweep::{Cutoff, Sweep};
@@ -95,7 +96,7 @@ pub(crate) enum MarkFilter {
 
 impl MarkFilter {
     fn contain(self, mark: u32) -> bool {
-        let is_ours = mark & MARK_MASK != 0;
+        let is_ours = mark & mark::EPOCH != 0;
         match self {
             MarkFilter::All => is_ours,
             MarkFilter::HalfOf(epoch) => is_ours && (mark & UPPER_HALF_BIT != 0) == epoch.is_upper(),
@@ -240,7 +241,8 @@ impl Conntrack {
             mark.is_some_and(|mark| marks.contain(mark))
         };
         let marked = self.find(&filter, &|message| conntrack_key(message, &has_mark))?;
-        let unmark = |attributes: Attributes| attributes.number(CTA_MARK, 0).number(CTA_MARK_MASK, MARK_MASK);
+        let unmark =
+            |attributes: Attributes| attributes.number(CTA_MARK, 0).number(CTA_MARK_MASK, mark::EPOCH);
         self.send(IPCTNL_MSG_CT_NEW, &marked, &unmark)?;
         Ok(marked.len())
     }

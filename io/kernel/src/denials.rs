@@ -10,9 +10,9 @@ use netlink_sys::Socket;
 use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::{TimeVal, TimeValLike};
 use tartan_dataplane::Denial;
+use tartan_dataplane::policy::rules::LOG_GROUP;
 
 use crate::buffers;
-use crate::nft::LOG_GROUP;
 use crate::nft::uapi::*;
 use crate::rtnl::{self, MAX_DATAGRAM_LEN, Messages, ack_result};
 use crate::wire::{self, Attributes};

@@ -162,7 +162,7 @@ impl EventDecoder<'_> {
     }
 
     fn report_present(&mut self, row: Row) {
-        self.notices.rows.push(Notice::Is(row));
+        self.notices.rows.push(Notice::Present(row));
     }
 
     fn report_gone(&mut self, key: Key) {

@@ -12,7 +12,7 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use tartan_bpf::{FlowCache, Guards, Pins, SharedMaps};
 use tartan_dataplane::nftables::TableFamily;
-use tartan_dataplane::{Parts, ruleset};
+use tartan_dataplane::{Parts, Ruleset};
 use tartan_model::Family;
 
 use crate::{Batch, DenialLog, FlowLogError, Kernel, Marks, NetnsError, Nftables, Request, Rtnl, netns};
@@ -98,11 +98,16 @@ impl KernelFeature {
 }
 
 fn create_table(family: TableFamily) -> Result<(), Box<dyn Error>> {
-    let parts =
-        Parts { masquerade: true, isolation: true, judged: true, host_ports: true, ..Parts::default() };
-    let mut batch = Batch::default();
-    for table in ruleset(parts, true, false, None).iter().filter(|table| table.family == family) {
-        batch.add_table(family, &table.name, 0);
+    let parts = Parts {
+        masquerade: true,
+        isolation: true,
+        bridge_policy: true,
+        host_ports: true,
+        ..Parts::default()
+    };
+    let (ruleset, mut batch) = (Ruleset { refuses_plain: true, ..Ruleset::of(parts) }, Batch::default());
+    for table in ruleset.tables(false, None).iter().filter(|table| table.id.family == family) {
+        batch.add_table(family, table.id.name, 0);
         batch.fill_table(table);
     }
     let refusal = Nftables::open()?.commit(&batch).err().into_iter().flatten().next();

@@ -4,12 +4,13 @@
 //! going to the old target, whose address may now be unused or belong to another pod.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::thread;
 
 use netlink_packet_route::RouteNetlinkMessage;
-use tartan_dataplane::{Element, ElementValue, Protocol, Row, Step};
+use tartan_dataplane::host_ports::Forwarding;
+use tartan_dataplane::{Protocol, Row, Step};
 use tartan_model::Family;
 
 use crate::apply::StepResult;
@@ -18,31 +19,16 @@ use crate::kernel::{Kernel, parsed};
 use crate::read::interface_address;
 use crate::{KernelError, tables};
 
-/// A host port and the pod address that it is mapped to.
-struct PortTarget {
-    protocol: Protocol,
-    address: Option<IpAddr>,
-    port: u16,
-    to: SocketAddr,
+fn forwarding_of(step: &Step) -> Option<Forwarding> {
+    let (Step::Create { row } | Step::Change { to: row, .. } | Step::Remove { row }) = step;
+    if let Row::Element(element) = row { Forwarding::of(element) } else { None }
 }
 
-impl PortTarget {
-    fn of(step: &Step) -> Option<PortTarget> {
-        let (Step::Create { row } | Step::Change { to: row, .. } | Step::Remove { row }) = step;
-        match row {
-            Row::Element(Element {
-                value: ElementValue::HostPort { protocol, address, port, to }, ..
-            }) => Some(PortTarget { protocol: *protocol, address: *address, port: *port, to: *to }),
-            _ => None,
-        }
-    }
-
-    /// Returns true if a flow's original destination is this host port.
-    fn matches_flow(&self, flow: &Flow) -> bool {
-        (self.protocol.number(), self.port) == (flow.protocol, flow.to.port())
-            && self.to.is_ipv4() == flow.to.is_ipv4()
-            && self.address.is_none_or(|address| address == flow.to.ip())
-    }
+/// Returns true if a flow's original destination is a host port.
+fn matches_flow(port: &Forwarding, flow: &Flow) -> bool {
+    (port.protocol.number(), port.port) == (flow.protocol, flow.to.port())
+        && port.to.is_ipv4() == flow.to.is_ipv4()
+        && port.address.is_none_or(|address| address == flow.to.ip())
 }
 
 impl Kernel {
@@ -53,7 +39,7 @@ impl Kernel {
     pub(crate) fn delete_stale_host_port_connections(&mut self, steps: &[Step], answers: &[StepResult]) {
         let done = steps.iter().zip(answers).filter(|(_, answer)| answer.is_ok());
         let is_removal = |step: &Step| matches!(step, Step::Remove { .. });
-        let ports = done.filter_map(|(step, _)| Some((is_removal(step), PortTarget::of(step)?)));
+        let ports = done.filter_map(|(step, _)| Some((is_removal(step), forwarding_of(step)?)));
         let (removed, added): (Vec<_>, Vec<_>) = ports.partition(|(is_removed, _)| *is_removed);
         let added: Vec<_> = added.into_iter().filter(|(_, port)| port.protocol == Protocol::Udp).collect();
         if removed.is_empty() && added.is_empty() {
@@ -62,9 +48,9 @@ impl Kernel {
         let local = if added.is_empty() { BTreeSet::new() } else { self.local_addresses() };
         let is_stale = move |flow: Flow| {
             let goes_to_target =
-                |(_, port): &(bool, PortTarget)| port.matches_flow(&flow) && flow.server == port.to;
+                |(_, port): &(bool, Forwarding)| matches_flow(port, &flow) && flow.server == port.to;
             let goes_elsewhere =
-                |(_, port): &(bool, PortTarget)| port.matches_flow(&flow) && flow.server != port.to;
+                |(_, port): &(bool, Forwarding)| matches_flow(port, &flow) && flow.server != port.to;
             removed.iter().any(goes_to_target)
                 || local.contains(&flow.to.ip()) && added.iter().any(goes_elsewhere)
         };

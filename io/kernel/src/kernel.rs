@@ -102,8 +102,7 @@ impl Filter {
 
     /// Returns the nftables changes reported since the last call.
     fn drain_notifications(&mut self, fast_path: &mut FastPath) -> nft::Changes {
-        let ports = nft::OwnPortIds { ruleset: self.ruleset.port_id(), policy: self.policy.port_id() };
-        let changes = self.listener.drain(ports);
+        let changes = self.listener.drain(&self.ruleset.tables, self.policy.writer.nft.port_id());
         if changes.foreign {
             (self.foreign, self.foreign_nat) = (None, None);
         }
@@ -392,8 +391,8 @@ impl Kernel {
     /// change the tables, and their changes are reported as events.
     pub fn disable_table_ownership(&mut self) {
         if let Some(filter) = &mut self.filter {
-            filter.ruleset.disable_ownership();
-            filter.policy.disable_ownership();
+            filter.ruleset.tables.writer.flags = 0;
+            filter.policy.writer.flags = 0;
         }
     }
 
@@ -444,8 +443,8 @@ impl Kernel {
         self.receive_events();
         let Some(filter) = &mut self.filter else { return Ok(&[]) };
         if filter.foreign.is_none() {
-            filter.flowtables = filter.ruleset.flowtables()?;
-            filter.foreign = Some(filter.ruleset.foreign_chains()?);
+            filter.flowtables = nft::flowtables(filter.ruleset.nft())?;
+            filter.foreign = Some(nft::foreign_chains(filter.ruleset.nft())?);
         }
         Ok(filter.foreign.as_deref().unwrap_or_default())
     }
@@ -458,7 +457,8 @@ impl Kernel {
         self.receive_events();
         let Some(filter) = &mut self.filter else { return Ok(ForeignNat::default()) };
         let cached = filter.foreign_nat.take().filter(|(checked, _)| checked == ports);
-        let found = cached.map_or_else(|| filter.ruleset.foreign_nat(ports), |(_, found)| Ok(found))?;
+        let found =
+            cached.map_or_else(|| nft::foreign_nat(filter.ruleset.nft(), ports), |(_, found)| Ok(found))?;
         filter.foreign_nat = Some((ports.to_vec(), found.clone()));
         Ok(found)
     }
@@ -567,7 +567,7 @@ impl Kernel {
     /// Fails if nftables cannot be read.
     pub fn foreign_limit(&mut self) -> Result<Option<ForeignLimit>, KernelError> {
         let filter = self.filter.as_mut().ok_or(BpfError::NoNftables)?;
-        let limit = filter.ruleset.foreign_limit()?;
+        let limit = nft::foreign_limit(filter.ruleset.nft())?;
         filter.has_unread_limits = false;
         Ok(limit)
     }
@@ -634,7 +634,7 @@ impl Kernel {
                 continue;
             }
             let row = self.read_sysctl(&key);
-            self.pending.rows.extend(row.map(Notice::Is));
+            self.pending.rows.extend(row.map(Notice::Present));
         }
     }
 
@@ -672,7 +672,7 @@ impl Kernel {
     fn read_qdiscs(&mut self) -> Result<Vec<Row>, KernelError> {
         let dump = qdisc::dump(&mut self.requests)?;
         let notices = dump.messages().filter_map(|message| qdisc::notice(&message, &self.links));
-        let row = |notice| if let Notice::Is(row) = notice { Some(row) } else { None };
+        let row = |notice| if let Notice::Present(row) = notice { Some(row) } else { None };
         Ok(notices.filter_map(row).collect())
     }
 

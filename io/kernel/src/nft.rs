@@ -1,6 +1,6 @@
 //! An nftables client that speaks netlink (`NETLINK_NETFILTER`) directly and never runs the `nft` program.
 //!
-//! Tartan has two groups of tables. `ruleset` maintains the `tartan` tables (anti-spoofing, NAT, host ports), and
+//! Tartan has two groups of tables. `ruleset` maintains the `tartan` tables and those of features, and
 //! `policy` maintains the `tartan-policy` table (network policy). The other modules encode messages, receive
 //! notifications, and read the rules of other programs.
 
@@ -15,15 +15,19 @@ mod policy;
 pub(crate) mod previous_network;
 mod ruleset;
 mod socket;
+mod tables;
 mod temporary;
 pub(crate) mod uapi;
+mod writer;
 mod xtables;
 
 pub use foreign::dropping_input_chains;
-pub(crate) use foreign::read as foreign_chains;
+pub(crate) use foreign::{flowtables, read as foreign_chains};
+pub(crate) use foreign_nat::read as foreign_nat;
 pub use limits::ForeignLimit;
-pub(crate) use listen::{Changes, Listener, OwnPortIds};
-pub(crate) use policy::{LOG_GROUP, Policy, log_prefix};
+pub(crate) use limits::find_any as foreign_limit;
+pub(crate) use listen::{Changes, Listener};
+pub(crate) use policy::Policy;
 pub(crate) use ruleset::Ruleset;
 pub use socket::{Batch, Nftables};
 pub use temporary::TemporaryTable;

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use nix::net::if_::if_nametoindex;
 use tartan_bpf::{BpfError, Denied, Guards, Pins};
 use tartan_dataplane::nftables::TableFamily;
-use tartan_dataplane::{Element, ElementValue, Key, Link, LinkKind, Row, Step, StepError};
+use tartan_dataplane::{Element, Key, Link, LinkKind, Row, Step, StepError};
 use tartan_model::IfName;
 
 use crate::apply::StepResult;
@@ -24,7 +24,7 @@ pub(crate) struct Programs {
     pub(crate) guards: Guards,
     pins: Pins,
     /// Set elements by the link that they refer to, which may not exist yet. The key `None` holds node-wide elements.
-    elements: BTreeMap<Option<IfName>, BTreeSet<ElementValue>>,
+    elements: BTreeMap<Option<IfName>, BTreeSet<Element>>,
     /// Indexes of the links that have the guard program attached.
     links: BTreeMap<IfName, u32>,
     /// True once the programs of previous agents have been removed.
@@ -38,7 +38,7 @@ impl Programs {
 
     /// Adds an element to the BPF maps or removes it. An element for a link that does not exist yet is kept until the
     /// program is attached to that link.
-    fn update(&mut self, element: &ElementValue, present: bool) -> Result<(), BpfError> {
+    fn update(&mut self, element: &Element, present: bool) -> Result<(), BpfError> {
         let link = element.link().cloned();
         let elements = self.elements.entry(link.clone()).or_default();
         let differs = if present { elements.insert(element.clone()) } else { elements.remove(element) };
@@ -121,10 +121,10 @@ impl Programs {
 
     fn sync_elements(&mut self, rows: &[Row]) -> Result<(), BpfError> {
         let read = rows.iter().filter_map(|row| match row {
-            Row::Element(Element { table: TableFamily::Inet, value }) => Some(value),
+            Row::Element(element) if element.table == TableFamily::Inet.into() => Some(element),
             _ => None,
         });
-        let read: BTreeSet<&ElementValue> = read.collect();
+        let read: BTreeSet<&Element> = read.collect();
         let stale = self.elements.values().flatten().filter(|element| !read.contains(element));
         for element in stale.cloned().collect::<Vec<_>>() {
             self.update(&element, false)?;
@@ -227,8 +227,10 @@ impl Kernel {
                 Step::Create { row } | Step::Change { to: row, .. } => (row, true),
                 Step::Remove { row } => (row, false),
             };
-            if let Row::Element(Element { table: TableFamily::Inet, value }) = row {
-                *answer = programs.update(value, present).map_err(step_error);
+            if let Row::Element(element) = row
+                && element.table == TableFamily::Inet.into()
+            {
+                *answer = programs.update(element, present).map_err(step_error);
                 // The nftables set was updated but the map was not. Only a full read detects that difference.
                 self.pending.lost |= answer.is_err();
             }

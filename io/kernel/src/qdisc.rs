@@ -87,5 +87,5 @@ pub(crate) fn notice(message: &Message<'_>, links: &Links) -> Option<Notice> {
     let rate64 = find(options, TCA_TBF_RATE64).and_then(|rate| rate.try_into().ok()).map(u64::from_ne_bytes);
     let rate = rate64.or(word(8).map(u64::from))?;
     let (limit, burst) = (word(2 * RATESPEC_LEN)?, word(2 * RATESPEC_LEN + 4)?);
-    Some(Notice::Is(Row::Qdisc(Qdisc { link: link.clone(), rate, burst, limit })))
+    Some(Notice::Present(Row::Qdisc(Qdisc { link: link.clone(), rate, burst, limit })))
 }

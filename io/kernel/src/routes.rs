@@ -9,6 +9,7 @@ use netlink_packet_route::route::{
     RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteNextHop, RouteNextHopFlags,
     RouteProtocol, RouteScope, RouteType, RouteVia,
 };
+use tartan_dataplane::reserved::metric;
 use tartan_dataplane::{NextHop, NextHops, Route, RouteKind, StepError};
 use tartan_model::{Family, IfName, Mtu};
 
@@ -26,10 +27,6 @@ pub(crate) fn create_route(row: &Route, index: LinkIndex<'_>) -> Result<Vec<Plan
     Ok(vec![plan(Message::NewRoute(full_route(row, index)?), CREATE)])
 }
 
-/// Metric of the temporary route that carries traffic while an IPv6 route is deleted and added again. It is higher than
-/// that of Tartan's other routes.
-const TEMPORARY_METRIC: u32 = 8499;
-
 /// Builds the requests that change a route. An IPv4 route is replaced in place.
 ///
 /// For IPv6, the kernel would replace the first route with that destination and metric, even another program's
@@ -43,7 +40,7 @@ pub(crate) fn change_route(
     if to.dst.family() == Family::Ipv4 {
         return Ok(vec![plan(Message::NewRoute(full_route(to, index)?), REPLACE)]);
     }
-    let temporary = Route { metric: TEMPORARY_METRIC, ..to.clone() };
+    let temporary = Route { metric: metric::TEMPORARY, ..to.clone() };
     // Ignore a failure here: either adding the new route fails too, or the temporary route already exists.
     let before = create_route(&temporary, index)?.into_iter().map(PlannedRequest::ignore_failure);
     let change = remove_route(from, index).into_iter().chain(create_route(to, index)?);

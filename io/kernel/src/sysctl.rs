@@ -126,7 +126,7 @@ impl Settings {
             return Ok(());
         }
         // Links that Tartan created have no original values to restore. The loopback interface does.
-        let predates_tartan = wanted.key.on().is_none() || is_on_loopback(&wanted.key);
+        let predates_tartan = wanted.key.managed_link().is_none() || is_on_loopback(&wanted.key);
         if let Some(file) = self.file.as_ref().filter(|_| predates_tartan) {
             save(file, wanted.key.path(), old.trim(), &side_effects(&self.folder, &wanted.key, old.trim())?)?;
         }
@@ -154,7 +154,7 @@ impl Settings {
 }
 
 fn is_on_loopback(key: &SysctlKey) -> bool {
-    key.on().is_some_and(|link| *link == IfName::LOOPBACK)
+    key.managed_link().is_some_and(|link| *link == IfName::LOOPBACK)
 }
 
 /// A sysctl that Tartan has changed.

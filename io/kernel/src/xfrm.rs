@@ -91,7 +91,7 @@ impl Xfrm {
         self.refused.clear();
         let states = XfrmMessage::GetDumpSa(state::GetDumpMessage::default());
         let policies = XfrmMessage::GetPolicy(policy::DelGetMessage::default());
-        let row = |notice| if let Notice::Is(row) = notice { Some(row) } else { None };
+        let row = |notice| if let Notice::Present(row) = notice { Some(row) } else { None };
         let mut rows = Vec::new();
         for table in [states, policies] {
             let dump = self.requests.dump_xfrm(table)?;
@@ -210,7 +210,7 @@ impl Xfrm {
     fn is_ours(&mut self, policy: &XfrmPolicy) -> bool {
         let mut is_ours = false;
         self.requests.exchange(vec![Request::xfrm(message::get_policy(policy), 0)], |_, reply| {
-            is_ours |= matches!(message::notice(&reply), Some(Notice::Is(_)));
+            is_ours |= matches!(message::notice(&reply), Some(Notice::Present(_)));
         });
         is_ours
     }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tartan_api::rpc::{Failure, FailureCode, Request};
 use tartan_api::verb::Applied;
 use tartan_model::{Name, PodName};
-use tartan_objects::endpoint::selectable;
+use tartan_objects::endpoint::valid_labels;
 use tartan_objects::label::{LabelChange, Labels};
 use tartan_objects::object::{Object, ObjectKind};
 
@@ -29,7 +29,7 @@ pub fn pod(lab: &LabName, name: &PodName, changes: &[LabelChange]) -> Result<Lab
     let new = json!({
         "apiVersion": "v1",
         "kind": "Pod",
-        "metadata": {"name": name.name, "namespace": name.namespace, "labels": selectable(&pod.labels)},
+        "metadata": {"name": name.name, "namespace": name.namespace, "labels": valid_labels(&pod.labels)},
     });
     let asked = Asked { lab, node: node(&state, Some(&pod.node))? };
     let labels = asked.change(ObjectKind::Pod, &name.to_string(), new, changes)?;

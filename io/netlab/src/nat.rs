@@ -4,7 +4,9 @@ use std::os::fd::AsFd;
 
 use anyhow::{Result, anyhow, bail};
 use serde::{Deserialize, Serialize};
-use tartan_dataplane::nftables::{Base, BaseKind, Chain, Field, Hook, Statement, Table, TableFamily};
+use tartan_dataplane::nftables::{
+    Base, BaseKind, Chain, CtState, DROP, Field, Hook, Statement, Table, TableFamily, TableId,
+};
 use tartan_kernel::{Batch, Nftables, netns};
 
 use crate::error::Usage;
@@ -101,7 +103,7 @@ fn table(router: &NatRouter) -> Table {
         base: Some(Base { kind, hook, priority }),
         rules: vec![rule],
     };
-    let refuse = || vec![outside(Field::Iifname), Statement::IsNew, Statement::Drop];
+    let refuse = || vec![outside(Field::Iifname), Statement::InState(&[CtState::New]), DROP];
     let masquerade =
         if router.has_random_ports { Statement::Masquerade(None) } else { Statement::MasqueradeKeepingPort };
     let chains = vec![
@@ -115,5 +117,5 @@ fn table(router: &NatRouter) -> Table {
             vec![outside(Field::Oifname), masquerade],
         ),
     ];
-    Table { family: TableFamily::Inet, name: TABLE.into(), sets: Vec::new(), chains }
+    Table { id: TableId { family: TableFamily::Inet, name: TABLE }, sets: Vec::new(), chains }
 }

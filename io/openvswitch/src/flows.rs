@@ -52,14 +52,14 @@ pub(crate) struct Flow {
 
 /// All flows that a segment needs.
 pub(crate) fn flows(setup: &DatapathSetup) -> Result<BTreeMap<FlowId, Flow>, OvsError> {
-    if setup.floods.len() > MAX_FLOODS {
-        return Err(OvsError::TooManyNodes(setup.floods.len()));
+    if setup.flood_targets.len() > MAX_FLOODS {
+        return Err(OvsError::TooManyNodes(setup.flood_targets.len()));
     }
     let to = |actions: Attributes, node: &IpAddr| {
         let tunnel = Attributes::default().nested(TUNNEL, &tunnel(setup.vni, *node));
         actions.nested(SET, &tunnel).number(OUTPUT, TO_NODES)
     };
-    let copies = setup.floods.iter().fold(Attributes::default(), to);
+    let copies = setup.flood_targets.iter().fold(Attributes::default(), to);
     let many = (id(1, GROUP, 0), from_bridge(GROUP, GROUP, copies));
     let one = |(mac, node): (&Mac, &IpAddr)| {
         let every_bit = Mac::from_bytes([0xff; 6]);
@@ -69,7 +69,7 @@ pub(crate) fn flows(setup: &DatapathSetup) -> Result<BTreeMap<FlowId, Flow>, Ovs
         let kind = if family == Family::Ipv4 { 3 } else { 4 };
         (id(kind, Mac::from_bytes([0; 6]), setup.vni.into()), from_nodes(setup.vni, family))
     });
-    Ok([many].into_iter().chain(setup.stations.iter().map(one)).chain(arriving).collect())
+    Ok([many].into_iter().chain(setup.remote_macs.iter().map(one)).chain(arriving).collect())
 }
 
 fn id(kind: u8, mac: Mac, vni: u32) -> FlowId {
@@ -134,8 +134,8 @@ mod tests {
             port: 8472,
             mac: "02:00:00:00:00:09".parse().unwrap(),
             mtu: Mtu::ETHERNET,
-            stations: [("02:00:00:00:00:02".parse().unwrap(), "192.0.2.2".parse().unwrap())].into(),
-            floods: (0..floods).map(node).collect(),
+            remote_macs: [("02:00:00:00:00:02".parse().unwrap(), "192.0.2.2".parse().unwrap())].into(),
+            flood_targets: (0..floods).map(node).collect(),
         }
     }
 

@@ -48,8 +48,8 @@ impl Node {
             port: 8472,
             mac: mac(self.number),
             mtu: 1430.try_into().unwrap(),
-            stations: [(mac(3 - self.number), other)].into(),
-            floods: [other].into(),
+            remote_macs: [(mac(3 - self.number), other)].into(),
+            flood_targets: [other].into(),
         }
     }
 }
@@ -105,7 +105,7 @@ fn frames_pass_between_datapaths_without_a_program() {
     datapath.distrust();
     one.inside(|| datapath.set(Some(&setup))).unwrap();
     assert!(one.ip("address add 10.32.0.1/24 dev tartan.7") && one.reaches("10.32.0.2", "10"));
-    setup.stations.clear();
+    setup.remote_macs.clear();
     one.inside(|| datapath.set(Some(&setup))).unwrap();
     assert!(!one.reaches("10.32.0.2", "2"));
 

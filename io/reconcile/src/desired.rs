@@ -1,22 +1,22 @@
-//! The desired rows, indexed by scope and by link.
+//! The desired kernel objects, indexed by link and by owner (a scope, such as a pod or a peer).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use tartan_dataplane::{Key, Keyed, Route, Row, Rows};
 use tartan_model::IfName;
 
-/// The union of the desired rows of all scopes. A cluster with thousands of peers has tens of thousands of rows, so
-/// this type saves memory by storing nothing that it can derive.
+/// The desired kernel objects of all owners (scopes). A cluster with thousands of peers has tens of thousands, so this
+/// type saves memory by storing nothing that it can derive.
 #[derive(Debug)]
 pub(crate) struct DesiredState<S> {
     rows: Rows,
-    /// Each scope's rows as it set them, sorted by key. Another scope may have overridden a shared row since.
+    /// The kernel objects as each owner set them, sorted by key. Another owner may have overridden a shared one since.
     scopes: BTreeMap<S, Box<[Keyed]>>,
-    /// For each row that several scopes share, the number of those scopes minus one.
+    /// For each kernel object that several owners share, the number of owners minus one.
     shared: BTreeMap<Key, usize>,
-    /// An index of routes and bridge ports by link. Other rows need no index, because their keys start with the link.
+    /// An index of routes and bridge ports by link. Other objects need none, because their keys start with the link.
     by_link: BTreeMap<IfName, BTreeSet<Keyed>>,
-    /// Links that must not be removed, even if no scope has them.
+    /// Links that must not be removed, even if they are not in the desired state.
     expected: BTreeSet<IfName>,
 }
 
@@ -35,12 +35,12 @@ impl<S: Ord + Clone> DesiredState<S> {
         &self.rows
     }
 
-    /// Returns the desired rows of a scope.
-    pub(crate) fn of<'a>(&'a self, scope: &S) -> impl Iterator<Item = &'a Row> {
+    /// Returns the desired kernel objects of one owner.
+    pub(crate) fn rows_of<'a>(&'a self, scope: &S) -> impl Iterator<Item = &'a Row> {
         self.scopes.get(scope).into_iter().flatten().filter_map(|row| self.rows.get(row.key()))
     }
 
-    /// Returns the first scope that has each of these keys. Makes one pass over all scopes, however many keys are
+    /// Returns the first owner of each of these kernel objects. Makes one pass over all owners, however many keys are
     /// given.
     pub(crate) fn owners<'a>(&'a self, keys: &BTreeSet<Key>) -> BTreeMap<&'a Key, &'a S> {
         let mut owners = BTreeMap::new();
@@ -55,15 +55,15 @@ impl<S: Ord + Clone> DesiredState<S> {
         owners
     }
 
-    /// Returns the keys of the rows that depend on a link, including its ports if it is a bridge.
-    pub(crate) fn on<'a>(&'a self, link: &'a IfName) -> impl Iterator<Item = &'a Key> {
+    /// Returns the keys of the kernel objects that depend on a link, including its ports if it is a bridge.
+    pub(crate) fn keys_on<'a>(&'a self, link: &'a IfName) -> impl Iterator<Item = &'a Key> {
         self.rows.keys_on(link).chain(self.by_link.get(link).into_iter().flatten().map(Keyed::key))
     }
 
-    /// Replaces a scope's rows, and returns the keys whose desired row was added, changed or removed.
+    /// Replaces one owner's desired kernel objects, and returns the keys of those that were added, changed or removed.
     ///
-    /// If several scopes have the same key, the last one to set it wins, and the row stays until all of them drop it. A
-    /// row that equals one in `observed` shares its memory.
+    /// If several owners set the same key, the last one wins, and the object stays until all of them drop it. An object
+    /// that equals one in `observed` shares its memory.
     pub(crate) fn replace(&mut self, scope: &S, rows: Vec<Row>, observed: &Rows) -> Vec<Key> {
         let kept = |row| {
             let new = Keyed::new(row);
@@ -89,24 +89,24 @@ impl<S: Ord + Clone> DesiredState<S> {
         changed
     }
 
-    /// Replaces the set of links that are kept even if no scope has them. Returns the keys of the links that left the
+    /// Replaces the set of links that are kept even if they are not desired. Returns the keys of those that left the
     /// set.
     pub(crate) fn expect(&mut self, links: BTreeSet<IfName>) -> Vec<Key> {
         let before = std::mem::replace(&mut self.expected, links);
         before.difference(&self.expected).cloned().map(Key::Link).collect()
     }
 
-    /// Returns true if the key is an expected link that no scope has.
+    /// Returns true if the key is a link that is protected from removal, but not in the desired state.
     pub(crate) fn is_only_expected(&self, key: &Key) -> bool {
         matches!(key, Key::Link(name) if self.expected.contains(name)) && self.rows.get(key).is_none()
     }
 
-    /// Removes all desired rows, and returns their keys.
+    /// Removes all desired kernel objects, and returns their keys.
     pub(crate) fn clear(&mut self) -> Vec<Key> {
         std::mem::replace(self, Self::new()).rows.keys().cloned().collect()
     }
 
-    /// Drops one scope's reference to a row. If it was the last reference, removes the row and returns true.
+    /// Drops one owner's reference to a kernel object. If it was the last, removes the object and returns true.
     fn release(&mut self, key: &Key) -> bool {
         match self.shared.get_mut(key) {
             Some(1) => drop(self.shared.remove(key)),
@@ -142,7 +142,7 @@ impl<S: Ord + Clone> DesiredState<S> {
     }
 }
 
-/// Returns the links under which a row must be indexed: those that it depends on but that its key does not start with.
+/// Returns the links under which a kernel object is indexed: those it depends on, unless its key starts with them.
 fn indexed_links(row: &Row) -> impl Iterator<Item = &IfName> {
     let (master, route) = match row {
         Row::Link(link) => (link.master.as_ref(), None),
@@ -182,7 +182,7 @@ mod tests {
                 links.get(from..to).filter(|on| !on.is_empty()).map(by).into_iter().collect(),
                 &Rows::default(),
             );
-            let found = links.each_ref().map(|link| desired.on(link).count());
+            let found = links.each_ref().map(|link| desired.keys_on(link).count());
             assert_eq!(found, [0, 1, 2].map(|at| usize::from((from..to).contains(&at))));
         }
         assert!(desired.by_link.is_empty());
@@ -197,12 +197,16 @@ mod tests {
         assert_eq!(desired.replace(&"a", vec![setting(1)], &observed), std::slice::from_ref(&key));
         let first: *const Row = desired.rows().get(&key).unwrap();
         assert!(std::ptr::eq(first, observed.get(&key).unwrap()));
-        // Setting the same row again, from the same scope or another one, changes nothing.
+        // Setting the same sysctl again, from the same owner or another one, changes nothing.
         assert!(desired.replace(&"a", vec![setting(1)], &Rows::default()).is_empty());
         assert!(desired.replace(&"b", vec![setting(1)], &Rows::default()).is_empty());
         assert!(std::ptr::eq(first, desired.rows().get(&key).unwrap()));
         assert_eq!(desired.replace(&"b", vec![setting(0)], &observed), std::slice::from_ref(&key));
-        assert_eq!(desired.of(&"a").collect::<Vec<_>>(), [&setting(0)], "the last scope to set the row wins");
+        assert_eq!(
+            desired.rows_of(&"a").collect::<Vec<_>>(),
+            [&setting(0)],
+            "the last scope to set the row wins"
+        );
         assert!(desired.replace(&"b", Vec::new(), &observed).is_empty(), "another scope still has the row");
         assert_eq!(desired.replace(&"a", Vec::new(), &observed), [key]);
         assert!(desired.rows().is_empty());

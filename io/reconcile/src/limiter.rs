@@ -35,7 +35,7 @@ impl ResyncLimiter {
         }
     }
 
-    pub(crate) fn doubt_if(&mut self, is_stale: bool) {
+    pub(crate) fn mark_stale_if(&mut self, is_stale: bool) {
         self.is_stale |= is_stale;
     }
 
@@ -52,7 +52,12 @@ impl ResyncLimiter {
 
     /// Returns the value of a successful read. After a failed read, schedules a retry and returns `None`. The same
     /// error is only logged as a warning once.
-    pub(crate) fn found<T>(&mut self, what: &str, read: Result<T, KernelError>, now: Instant) -> Option<T> {
+    pub(crate) fn record_read<T>(
+        &mut self,
+        what: &str,
+        read: Result<T, KernelError>,
+        now: Instant,
+    ) -> Option<T> {
         match read {
             Ok(found) => {
                 self.failure = None;
@@ -85,13 +90,13 @@ impl ResyncLimiter {
     }
 
     /// Marks the state as current, because a full read has included it.
-    pub(crate) fn settled(&mut self) {
+    pub(crate) fn mark_current(&mut self) {
         self.is_stale = false;
         self.failure = None;
     }
 
     /// Allows the next read immediately, regardless of the rate limit.
-    pub(crate) fn hurry(&mut self) {
+    pub(crate) fn skip_delay(&mut self) {
         self.next = None;
     }
 
@@ -124,7 +129,7 @@ mod tests {
         let mut limiter = ResyncLimiter::with_burst(1);
         let mut are_new = |reasons: [&str; 3]| reasons.map(|reason| limiter.is_new_failure(reason));
         assert_eq!(are_new(["busy", "busy", "gone"]), [true, false, true]);
-        assert_eq!(limiter.found("it", Ok(7), Instant::now()), Some(7));
+        assert_eq!(limiter.record_read("it", Ok(7), Instant::now()), Some(7));
         assert!(limiter.is_new_failure("gone"));
     }
 

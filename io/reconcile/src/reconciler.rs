@@ -1,5 +1,4 @@
-//! The reconciliation loop: receives kernel notifications, compares observed with desired rows, and applies the
-//! difference.
+//! The reconciliation loop: receives kernel notifications, compares observed with desired state, and fixes differences.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -30,24 +29,24 @@ const REPAIR_LOG_PERIOD: Duration = Duration::from_secs(60);
 /// grace period in the kernel, about 20 ms. Links that are removed together share one wait, so removals are batched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sweep {
-    /// Keeps them until the next sweep.
+    /// Keeps deleted pods' links and neighbor entries until a later call passes [`Sweep::Now`].
     Later,
-    /// Removes all of them in one batch.
+    /// Removes all deleted pods' links and neighbor entries in one batch.
     Now,
 }
 
-/// A desired row that is missing from the kernel or differs there.
+/// A desired kernel object that is missing or differs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OutOfSync {
     pub row: Row,
-    /// The reason why the row could not be applied, if it is known.
+    /// The reason why the kernel object could not be applied, if it is known.
     pub reason: Option<String>,
 }
 
 /// Statistics since the reconciler was created.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// The number of objects that were repaired after another process changed them, by kind of row.
+    /// The number of objects that were repaired after another process changed them, by kind of object.
     pub repairs: BTreeMap<&'static str, u64>,
     /// The number of failed steps and failed reads.
     pub errors: u64,
@@ -58,20 +57,20 @@ pub struct Counters {
 }
 
 /// Holds the desired and the observed kernel state, and applies the difference. `S` is the scope: the owner of a group
-/// of desired rows.
+/// of desired kernel objects.
 pub struct Reconciler<S> {
     role: NetnsRole,
     desired: DesiredState<S>,
     observed: KernelState,
-    /// Keys whose desired or observed row changed since they were last compared.
+    /// The kernel objects whose desired or observed state changed since they were last compared.
     dirty: BTreeSet<Key>,
-    /// The error message for each key whose last step failed.
+    /// The error message for each kernel object whose last change failed.
     failed: BTreeMap<Key, String>,
     /// The errors that were already logged for the keys in this round, so that they are not logged twice.
     last_logged: BTreeMap<Key, String>,
     /// Desired links that are missing and that the reconciler cannot create, such as a veth whose peer is unknown.
     missing_links: BTreeSet<Key>,
-    /// True once the desired state is complete, so that rows that are not part of it may be removed.
+    /// True once the desired state is complete, so that kernel objects outside it may be removed.
     may_remove: bool,
     /// Schedules reading the routes when they may be stale.
     routes: ResyncLimiter,
@@ -83,7 +82,7 @@ pub struct Reconciler<S> {
     underlay: ResyncLimiter,
     /// Schedules reading the whole state, for example after notifications were lost.
     everything: ResyncLimiter,
-    /// Keys that another process changed since they were last compared.
+    /// The kernel objects that another process changed since they were last compared.
     externally_changed: BTreeSet<Key>,
     counters: Counters,
     /// When the current period of logging repairs began, and the number of lines since.
@@ -115,7 +114,7 @@ impl<S: Ord + Clone> Reconciler<S> {
     }
 
     fn with_pending_resync(mut self) -> Self {
-        self.everything.doubt_if(true);
+        self.everything.mark_stale_if(true);
         self
     }
 
@@ -124,7 +123,8 @@ impl<S: Ord + Clone> Reconciler<S> {
         &self.observed
     }
 
-    /// Allows the reconciler to remove rows that are not desired. Call this once the desired state is complete.
+    /// Allows the removal of kernel objects that are not desired. Call this once the desired state is
+    /// complete.
     pub fn allow_removal(&mut self) {
         if !self.may_remove {
             self.may_remove = true;
@@ -132,8 +132,8 @@ impl<S: Ord + Clone> Reconciler<S> {
         }
     }
 
-    /// Replaces a scope's desired rows. If several scopes have the same key, the last one to set it wins, and the row
-    /// stays until all of them drop it.
+    /// Replaces the desired kernel objects of one owner (`scope`). If several owners set the same key, the last one
+    /// wins, and the object stays until all of them drop it.
     pub fn set_desired(&mut self, scope: &S, rows: Vec<Row>) {
         let changed = self.desired.replace(scope, rows, &self.observed.rows);
         for key in &changed {
@@ -145,13 +145,13 @@ impl<S: Ord + Clone> Reconciler<S> {
         self.dirty.extend(changed);
     }
 
-    /// Protects these links from removal even if no scope has them. Another thread creates them, so the kernel may
-    /// report a link before it is added to the desired state.
+    /// Protects these links from removal even if they are not desired yet. Another thread creates them, so the kernel
+    /// may report a link before it is added to the desired state.
     pub fn expect_links(&mut self, links: BTreeSet<IfName>) {
         self.dirty.extend(self.desired.expect(links));
     }
 
-    /// Clears the desired rows of all scopes. The next run with [`Sweep::Now`] removes all of Tartan's kernel objects.
+    /// Clears the whole desired state. The next run with [`Sweep::Now`] removes all of Tartan's kernel objects.
     pub fn clear_desired(&mut self) {
         self.failed.clear();
         self.missing_links.clear();
@@ -211,11 +211,11 @@ impl<S: Ord + Clone> Reconciler<S> {
         let notices = kernel.poll_events();
         self.counters.notices += notices.rows.len() as u64;
         self.counters.lost += u64::from(notices.lost);
-        self.routes.doubt_if(notices.routes_stale);
-        self.ruleset.doubt_if(notices.ruleset_stale);
-        self.policy.doubt_if(notices.policy_stale);
-        self.underlay.doubt_if(notices.underlay);
-        self.everything.doubt_if(notices.lost);
+        self.routes.mark_stale_if(notices.routes_stale);
+        self.ruleset.mark_stale_if(notices.ruleset_stale);
+        self.policy.mark_stale_if(notices.policy_stale);
+        self.underlay.mark_stale_if(notices.underlay);
+        self.everything.mark_stale_if(notices.lost);
         if self.everything.take(now) {
             return self.read_all(kernel).inspect_err(|_| {
                 self.counters.errors += 1;
@@ -247,13 +247,13 @@ impl<S: Ord + Clone> Reconciler<S> {
         }
         // A read can fail because another process keeps changing the table. That must not prevent the other reads.
         if self.routes.take(now) {
-            match self.routes.found("the routes", kernel.read_routes(), now) {
+            match self.routes.record_read("the routes", kernel.read_routes(), now) {
                 Some(found) => self.replace_table(found, |row| matches!(row, Row::Route(_))),
                 None => self.counters.errors += 1,
             }
         }
         if self.ruleset.take(now) {
-            match self.ruleset.found("tartan's nftables rules", kernel.read_ruleset(), now) {
+            match self.ruleset.record_read("tartan's nftables rules", kernel.read_ruleset(), now) {
                 Some(found) => {
                     self.replace_table(found, |row| matches!(row, Row::Ruleset(_) | Row::Element(_)))
                 }
@@ -261,7 +261,7 @@ impl<S: Ord + Clone> Reconciler<S> {
             }
         }
         if self.policy.take(now) {
-            match self.policy.found("tartan's policy table", kernel.read_policy(), now) {
+            match self.policy.record_read("tartan's policy table", kernel.read_policy(), now) {
                 Some(found) => self.replace_table(found, |row| matches!(row, Row::Policy(_))),
                 None => self.counters.errors += 1,
             }
@@ -282,10 +282,10 @@ impl<S: Ord + Clone> Reconciler<S> {
     /// Makes the next [`Reconciler::poll_events`] read stale state regardless of the rate limit. Use this when a client
     /// is waiting for a response.
     pub fn resync_without_delay(&mut self) {
-        self.routes.hurry();
-        self.ruleset.hurry();
-        self.policy.hurry();
-        self.everything.hurry();
+        self.routes.skip_delay();
+        self.ruleset.skip_delay();
+        self.policy.skip_delay();
+        self.everything.skip_delay();
     }
 
     /// Returns true if all observed state may be stale, because a full read is pending, as it is after lost
@@ -307,15 +307,15 @@ impl<S: Ord + Clone> Reconciler<S> {
         self.dirty.iter().any(|key| self.may_remove && !self.is_leftover(key))
     }
 
-    /// Returns the scopes whose link has disappeared since the last call and that the reconciler cannot recreate, such
-    /// as a veth whose peer is unknown.
+    /// Returns the owners whose desired link has disappeared since the last call and that the reconciler cannot
+    /// recreate, such as a veth whose peer is unknown.
     pub fn take_missing_links(&mut self) -> Vec<S> {
         let mut gone = mem::take(&mut self.missing_links);
         gone.retain(|key| self.observed.rows.get(key).is_none());
         self.desired.owners(&gone).into_values().cloned().collect()
     }
 
-    /// Returns an error message for each row that could not be removed.
+    /// Returns an error message for each kernel object that could not be removed.
     pub fn failed_removals(&self) -> impl Iterator<Item = String> + '_ {
         let unwanted = self.failed.iter().filter(|(key, _)| self.desired.rows().get(key).is_none());
         unwanted.filter_map(|(key, reason)| {
@@ -324,14 +324,14 @@ impl<S: Ord + Clone> Reconciler<S> {
     }
 
     /// Reads the desired sysctls again, because they can change without a notification.
-    pub fn read_settings(&mut self, kernel: &mut impl Dataplane) {
+    pub fn read_sysctls(&mut self, kernel: &mut impl Dataplane) {
         self.refresh_sysctls(kernel, self.desired.rows().iter().filter_map(sysctl_key).collect());
     }
 
     fn refresh_sysctls(&mut self, kernel: &mut impl Dataplane, settings: Vec<SysctlKey>) {
         for key in settings {
             if let Some(row) = kernel.read_sysctl(&key)
-                && self.observed.observe(Notice::Is(row.clone()))
+                && self.observed.observe(Notice::Present(row.clone()))
             {
                 self.note_change(row.key());
             }
@@ -340,7 +340,7 @@ impl<S: Ord + Clone> Reconciler<S> {
 
     /// Makes [`Reconciler::reconcile`] read the whole state and retry failed steps, as soon as the rate limit allows.
     pub fn request_full_resync(&mut self) {
-        self.everything.doubt_if(true);
+        self.everything.mark_stale_if(true);
     }
 
     /// Makes the next [`Reconciler::reconcile`] retry the failed steps.
@@ -353,30 +353,30 @@ impl<S: Ord + Clone> Reconciler<S> {
         !self.failed.is_empty()
     }
 
-    /// Returns true if links or neighbor entries of deleted pods are waiting for the next sweep.
+    /// Returns true if links or neighbor entries of deleted pods are waiting to be removed in a batch.
     pub fn has_leftovers(&self) -> bool {
         self.may_remove && self.dirty.iter().any(|key| self.is_leftover(key))
     }
 
-    /// Returns the desired rows of a scope.
+    /// Returns the desired kernel objects of one owner.
     pub fn desired<'a>(&'a self, scope: &S) -> impl Iterator<Item = &'a Row> {
-        self.desired.of(scope)
+        self.desired.rows_of(scope)
     }
 
-    /// Returns a scope's desired rows that are missing from the kernel or differ there.
+    /// Returns one owner's desired kernel objects that are missing or differ.
     pub fn out_of_sync(&self, scope: &S) -> Vec<OutOfSync> {
         let is_out_of_sync = |row: &&Row| !is_settled(self.desired.rows(), &self.observed, &row.key());
-        self.desired.of(scope).filter(is_out_of_sync).map(|row| self.out_of_sync_row(row)).collect()
+        self.desired.rows_of(scope).filter(is_out_of_sync).map(|row| self.out_of_sync_row(row)).collect()
     }
 
-    /// Returns all desired rows that are missing from the kernel or differ there.
+    /// Returns all desired kernel objects that are missing or differ.
     pub fn all_out_of_sync(&self) -> impl Iterator<Item = OutOfSync> + '_ {
         let missing = self.desired.rows().missing_from(&self.observed.rows);
         missing.filter(|row| !self.observed.has(row)).map(|row| self.out_of_sync_row(row))
     }
 
-    /// Returns all desired rows that are missing from the kernel or differ there, each with a scope that owns it.
-    pub fn all_out_of_sync_of(&self) -> Vec<(&S, OutOfSync)> {
+    /// Returns all desired kernel objects that are missing or differ, each with one of its owners.
+    pub fn all_out_of_sync_by_scope(&self) -> Vec<(&S, OutOfSync)> {
         let missing: BTreeMap<Key, OutOfSync> =
             self.all_out_of_sync().map(|missing| (missing.row.key(), missing)).collect();
         let keys = missing.keys().cloned().collect();
@@ -399,8 +399,9 @@ impl<S: Ord + Clone> Reconciler<S> {
     fn plan_dirty(&mut self, sweep: Sweep) -> Vec<Step> {
         let mut dirty = mem::take(&mut self.dirty);
         dirty.retain(|key| !self.desired.is_only_expected(key));
-        // Retry failed policy rows with every policy or link change. A new epoch makes the kernel evaluate established
-        // connections again, which needs the current rules. A new link must not be opened without its policies.
+        // Retry failed policy objects with every policy or link change. A new policy generation makes the kernel
+        // evaluate established connections again, which needs the current rules. A new link must not be opened without
+        // its policies.
         let is_policy = |key: &&Key| matches!(key, Key::Policy(_));
         if dirty.iter().any(|key| matches!(key, Key::Policy(_) | Key::Link(_))) {
             dirty.extend(self.failed.keys().filter(is_policy).cloned());
@@ -408,7 +409,7 @@ impl<S: Ord + Clone> Reconciler<S> {
         let (leftover, keys): (BTreeSet<Key>, BTreeSet<Key>) =
             dirty.into_iter().partition(|key| sweep == Sweep::Later && self.is_leftover(key));
         let missing_links: Vec<Key> = keys.iter().filter(|key| self.is_missing_link(key)).cloned().collect();
-        // The links' owners recreate them, so count the repairs here.
+        // The caller recreates these missing links, so count the repairs here.
         let lost = missing_links.iter().filter(|key| self.externally_changed.contains(key)).count();
         if lost > 0 {
             *self.counters.repairs.entry("link").or_default() += lost as u64;
@@ -432,7 +433,7 @@ impl<S: Ord + Clone> Reconciler<S> {
         steps
     }
 
-    /// Returns true unless the step removes a row permanently. Removing a row in order to recreate it is safe.
+    /// Returns true unless the step removes a kernel object permanently. Removing one in order to recreate it is safe.
     fn is_replacement(&self, step: &Step) -> bool {
         !matches!(step, Step::Remove { .. }) || self.desired.rows().get(&step.key()).is_some()
     }
@@ -449,7 +450,7 @@ impl<S: Ord + Clone> Reconciler<S> {
     }
 
     fn is_missing_link(&self, key: &Key) -> bool {
-        matches!(self.desired.rows().get(key), Some(Row::Link(link)) if !link.can_be_made())
+        matches!(self.desired.rows().get(key), Some(Row::Link(link)) if !link.can_be_created())
             && self.observed.rows.get(key).is_none()
     }
 
@@ -496,7 +497,7 @@ impl<S: Ord + Clone> Reconciler<S> {
                         if matches!(row.address.address(), IpAddr::V6(address) if address.is_unicast_link_local()));
                     restored.extend((!is_automatic).then_some(step));
                 }
-                // A step can succeed without having an effect, so compare the row again in the next round.
+                // A step can succeed without having an effect, so compare the kernel object again in the next round.
                 self.dirty.insert(key);
             }
         }
@@ -528,7 +529,7 @@ impl<S: Ord + Clone> Reconciler<S> {
     /// the kernel sends no notification when IPv6 is disabled on a link.
     fn refresh_link_sysctls(&mut self, kernel: &mut impl Dataplane, step: &Step) {
         let (Step::Create { row } | Step::Change { to: row, .. } | Step::Remove { row }) = step;
-        let on = row.on().flat_map(|link| self.desired.on(link));
+        let on = row.links().flat_map(|link| self.desired.keys_on(link));
         self.refresh_sysctls(
             kernel,
             on.filter_map(|key| if let Key::Sysctl(key) = key { Some(key.clone()) } else { None }).collect(),
@@ -547,8 +548,8 @@ impl<S: Ord + Clone> Reconciler<S> {
         self.failed.insert(key, reason);
     }
 
-    /// Marks a changed key as dirty, along with the rows that depend on it. Rows depend on their link and its sysctls,
-    /// set elements on the ruleset, policy rows on the policy table, and peer set entries on their set.
+    /// Schedules a changed kernel object and its dependents for comparison. Objects depend on their link and its
+    /// sysctls, set elements on the ruleset, policy objects on the policy table, and peer addresses on their set.
     fn note_change(&mut self, key: Key) {
         let link = match &key {
             Key::Ruleset => {
@@ -556,24 +557,26 @@ impl<S: Ord + Clone> Reconciler<S> {
                     .extend(self.desired.rows().keys().filter(|key| matches!(key, Key::Element(_))).cloned());
                 None
             }
-            // Only a deletion affects dependent rows. While the table or set exists, its contents are reported
+            // Only a deletion affects dependent objects. While the table or set exists, its contents are reported
             // individually.
             Key::Policy(gone) if self.observed.rows.get(&key).is_none() => {
                 let desired = self.desired.rows();
                 match gone {
                     PolicyKey::Table => self.dirty.extend(desired.policy_keys().cloned()),
-                    PolicyKey::PeerSet(id) => self.dirty.extend(desired.member_keys(*id).cloned()),
+                    PolicyKey::PeerSet(id) => self.dirty.extend(desired.peer_set_entry_keys(*id).cloned()),
                     _ => {}
                 }
                 None
             }
             Key::Link(name) => Some(name),
-            Key::Sysctl(key) => key.on(),
+            Key::Sysctl(key) => key.managed_link(),
             _ => None,
         };
         if let Some(name) = link {
-            let on =
-                self.desired.on(name).filter(|key| !is_settled(self.desired.rows(), &self.observed, key));
+            let on = self
+                .desired
+                .keys_on(name)
+                .filter(|key| !is_settled(self.desired.rows(), &self.observed, key));
             self.dirty.extend(on.cloned());
         }
         self.dirty.insert(key);
@@ -581,12 +584,13 @@ impl<S: Ord + Clone> Reconciler<S> {
 
     /// Retries Tartan's routes via a foreign link, after that link has appeared, come up or disappeared.
     fn retry_routes_via(&mut self, link: &IfName) {
-        let on = self.desired.on(link).filter(|key| !is_settled(self.desired.rows(), &self.observed, key));
+        let on =
+            self.desired.keys_on(link).filter(|key| !is_settled(self.desired.rows(), &self.observed, key));
         self.dirty.extend(on.cloned());
     }
 
-    /// Retries the failed rows that a removed foreign object may have blocked. These are the row with the same key, and
-    /// the same address on the same link with any prefix length, because IPv6 allows an address only once per link.
+    /// Retries the failed changes that another program's removed object may have blocked: the object with the same key,
+    /// and the same address on the same link with any prefix length, because IPv6 allows an address only once per link.
     fn retry_blocked_by(&mut self, gone: &Key) {
         let blocked: Vec<Key> = match gone {
             Key::Address(link, theirs) => {
@@ -604,16 +608,16 @@ impl<S: Ord + Clone> Reconciler<S> {
     fn read_all(&mut self, kernel: &mut impl Dataplane) -> Result<(), KernelError> {
         let sysctls: Vec<SysctlKey> = self.desired.rows().iter().filter_map(sysctl_key).collect();
         self.observed = kernel.read(&sysctls)?;
-        self.routes.settled();
-        self.ruleset.settled();
-        self.policy.settled();
-        self.underlay.doubt_if(true);
+        self.routes.mark_current();
+        self.ruleset.mark_current();
+        self.policy.mark_current();
+        self.underlay.mark_stale_if(true);
         self.dirty.extend(self.desired.rows().keys().cloned());
         self.dirty.extend(self.observed.rows.keys().cloned());
         Ok(())
     }
 
-    /// Replaces the observed rows of one table with freshly read rows, and marks the differences as dirty.
+    /// Replaces the observed kernel objects that `is_of_table` selects with `found`, and marks changed ones as dirty.
     fn replace_table(&mut self, found: Vec<Row>, is_of_table: impl Fn(&Row) -> bool) {
         let found = Rows::from_iter(found);
         let old = self.observed.rows.iter().filter(|row| is_of_table(row)).map(Row::key);

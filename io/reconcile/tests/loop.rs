@@ -36,7 +36,7 @@ struct Fake {
     /// Additional notifications to deliver at the next poll.
     extra_notices: Vec<Notice>,
     report_loss: bool,
-    /// A row to delete after the given number of further polls.
+    /// A kernel object to delete after the given number of further polls.
     delayed_removal: Option<(usize, Key)>,
     reads: usize,
     applied: Vec<String>,
@@ -77,7 +77,7 @@ impl Dataplane for Fake {
             if self.refuse.contains(&step.key()) {
                 return Err(StepError::Kernel { errno: 1, text: "not permitted".into() });
             }
-            self.host.act(step)
+            self.host.apply_step(step)
         };
         let outcomes = steps.iter().map(&mut take).collect();
         if let Some(key) = self.released_on_apply.take() {
@@ -97,7 +97,7 @@ impl Dataplane for Fake {
         };
         let is = self.host.rows.iter().filter(|row| self.reported.rows.get(&row.key()) != Some(row));
         let gone = self.reported.rows.keys().filter(|key| self.host.rows.get(key).is_none());
-        let changes = is.cloned().map(Notice::Is).chain(gone.cloned().map(Notice::Gone));
+        let changes = is.cloned().map(Notice::Present).chain(gone.cloned().map(Notice::Gone));
         let rows = changes.chain(self.extra_notices.drain(..)).collect();
         self.reported = self.host.clone();
         KernelEvents { rows, lost: self.report_loss, ..KernelEvents::default() }
@@ -339,7 +339,7 @@ fn a_route_outlives_the_link_of_one_of_its_next_hops() {
     assert_eq!(it.all_out_of_sync().count(), 0, "the route has all usable next hops");
 }
 
-/// Otherwise the step would be applied and rolled back forever.
+/// A retry after a rollback would apply and roll back the same step forever.
 #[test]
 fn rollback_of_a_failed_step_does_not_trigger_a_retry() {
     let mut it = start(Fake::default());
@@ -422,7 +422,7 @@ fn shared_row_stays_until_both_scopes_drop_it() {
     set_and_reconcile(&mut it, "a", vec![]);
     assert!(it.observed().rows.get(&pod().key()).is_some());
     assert!(it.observed().rows.get(&route("10.0.0.1/32").key()).is_none());
-    // Setting the same row twice from one scope does not add a second reference.
+    // Setting the same link twice from one owner does not add a second reference.
     set_and_reconcile(&mut it, "b", vec![pod()]);
     set_and_reconcile(&mut it, "b", vec![]);
     it.reconcile(Sweep::Now).unwrap();
@@ -476,7 +476,7 @@ fn sysctls_are_read_back() {
     assert_eq!(it.observed().rows.get(&forward.key()), Some(&forward));
 }
 
-/// Returns a policy table with one peer set that has one entry.
+/// Returns a policy table with a verdict for one peer address.
 fn policies(epoch: u64) -> Vec<Row> {
     let id = PeerSetId(1);
     let (direction, otherwise) = (Direction::Ingress, StageVerdict::Deny);
@@ -492,7 +492,7 @@ fn policies(epoch: u64) -> Vec<Row> {
             otherwise,
             tiers: Vec::new(),
         }),
-        PolicyRow::PeerSetEntry(PeerSetEntry { set: id, address, judgement }),
+        PolicyRow::PeerSetEntry(PeerSetEntry { set: id, address, verdict: judgement }),
     ];
     rows.map(Row::Policy).into()
 }
@@ -503,7 +503,7 @@ fn policy_table_is_fully_restored() {
     set_and_reconcile(&mut it, "policy", policies(0));
     for gone in [0, 1, 2] {
         let step = Step::Remove { row: policies(0)[gone].clone() };
-        it.kernel().host.act(&step).unwrap();
+        it.kernel().host.apply_step(&step).unwrap();
         it.reconcile(Sweep::Later).unwrap();
         assert!(it.out_of_sync(&"policy").is_empty(), "{step}");
         assert_eq!(it.kernel().host.rows.policies().count(), 3, "{step}");

@@ -27,7 +27,7 @@ mod tunnel;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tartan_objects::endpoint::selectable;
+use tartan_objects::endpoint::valid_labels;
 use tartan_objects::object::{Object, ObjectError, parse};
 use tartan_policy::form::Endpoint;
 use tartan_policy::{MAX_LENGTH, Rulebook, Selector};
@@ -84,7 +84,7 @@ fn holds(object: &Object) {
     let pod = Endpoint {
         namespace: "default".parse().ok(),
         name: "pod".parse().unwrap(),
-        labels: Arc::new(selectable(&labels())),
+        labels: Arc::new(valid_labels(&labels())),
         account: None,
         addresses: ["10.0.0.1", "fd00::1"].map(|address| address.parse().unwrap()).into(),
         ports: Arc::default(),

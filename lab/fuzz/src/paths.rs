@@ -1,6 +1,6 @@
 //! Paths of requests that are to pass for others.
 
-use tartan_objects::call::{CallMatch, HttpRequest, Pattern, TextMatch};
+use tartan_objects::http::{HttpRequest, Pattern, RequestMatch, TextMatch};
 use tartan_policy::form::Action;
 use tartan_policy::request::{NormalizedRequest, ProxyRequest, matches_request};
 
@@ -12,7 +12,7 @@ fn is_admitted(path: &str) -> bool {
     let paths = TextMatch { any_of: vec![prefix], none_of: Vec::new() };
     let request = HttpRequest { method: "GET".into(), path: path.into(), host: String::new() };
     let call = ProxyRequest { http: Some(NormalizedRequest::from(&request)), by_istio: false };
-    matches_request(&CallMatch { paths, ..CallMatch::default() }, &call, Action::Allow)
+    matches_request(&RequestMatch { paths, ..RequestMatch::default() }, &call, Action::Allow)
 }
 
 /// What a server has between the slashes that decodes the path once and resolves nothing.

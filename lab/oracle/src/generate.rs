@@ -13,7 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use proptest::prelude::*;
 use tartan_model::{Family, Name, NodeName, ObjectName};
-use tartan_objects::call::HttpRequest;
+use tartan_objects::http::HttpRequest;
 use tartan_objects::meta::{Annotations, ObjectMeta};
 use tartan_objects::policy::{NetworkPolicy, PolicyKind, PolicyVersion, Protocol};
 

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use tartan_model::Order;
-use tartan_objects::endpoint::selectable;
+use tartan_objects::endpoint::valid_labels;
 use tartan_policy::form::{
     Action, Endpoint, Kind, PeerMatch, Policy, PolicyId, PortSet, Ports, Rule, Stage, Tier, Traffic,
 };
@@ -21,7 +21,7 @@ pub fn endpoint(number: u32, local: bool) -> Endpoint {
     Endpoint {
         namespace: Some(format!("ns{}", number % NAMESPACES).parse().unwrap()),
         name: format!("p{number}").parse().unwrap(),
-        labels: Arc::new(selectable(&labels.map(|(name, value)| (name.to_owned(), value)).into())),
+        labels: Arc::new(valid_labels(&labels.map(|(name, value)| (name.to_owned(), value)).into())),
         account: None,
         addresses: vec![IpAddr::V4(v4), IpAddr::V6(v6)],
         ports: Arc::default(),

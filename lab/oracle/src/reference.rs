@@ -44,7 +44,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use tartan_model::{Cidr, Name, NodeName, ObjectName, PodName};
-use tartan_objects::call::HttpRequest;
+use tartan_objects::http::HttpRequest;
 use tartan_objects::label::{LabelSelector, Operator, Requirement};
 use tartan_objects::object::PolicyObject;
 use tartan_objects::policy::{Direction, IpBlock, NetworkPolicy, Peer, PolicyPort, Ports, Protocol};

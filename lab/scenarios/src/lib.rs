@@ -1,5 +1,6 @@
 //! What the scenarios share: a lock on the machine, a lab that is taken down by itself, probes and traces.
 #![allow(
+    clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
@@ -26,6 +27,7 @@ mod outside;
 pub mod package;
 mod plugin;
 pub mod policies;
+pub mod policy_traffic;
 mod probe;
 mod release;
 pub mod site;
@@ -35,7 +37,6 @@ mod story;
 pub mod streams;
 mod traces;
 mod visitor;
-mod wait;
 pub mod way;
 mod wire;
 mod witness;
@@ -60,9 +61,9 @@ pub use release::{package_54023dff, programs_of_54023dff, programs_of_24696540, 
 pub use small::Small;
 pub use starts::{KernelBefore, Start};
 pub use story::{Chance, Story};
+pub use tartan_testkit::{holds_within, wait_until, wait_until_traced};
 pub use traces::Traces;
 pub use visitor::{Host, IN_ANOTHER_ROOT, Seen};
-pub use wait::{holds_within, wait_until, wait_until_traced};
 pub use wire::{Heard, SECRET, Wire};
 pub use witness::{State, Witness};
 

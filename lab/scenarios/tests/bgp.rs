@@ -197,9 +197,11 @@ fn agents_that_are_away_and_nodes_that_leave_cost_the_others_nothing() {
     // For longer than BFD needs to fail: the other nodes find that n1's kernel goes on forwarding.
     for fault in ["kill", "stop"] {
         lab.lab(&["fault", "add", fault, "n1"]).ok();
-        std::thread::sleep(Duration::from_secs(3));
-        let peers = lab.ask("n2", &["bgp", "peers"]);
-        assert!(peers.as_array().unwrap().iter().any(|peer| peer["bfd"] == "Down"), "{peers}");
+        wait_until("BFD has failed", SOON, || {
+            lab.ask("n2", &["bgp", "peers"]).as_array().unwrap().iter().any(|peer| peer["bfd"] == "Down")
+        });
+        // The routes must stay after the failure.
+        std::thread::sleep(Duration::from_secs(2));
         assert_eq!(learned(&lab, "n2").len(), 4);
         lab.lab(&["fault", "clear"]).ok();
         wait_for_bfd(&lab);

@@ -226,8 +226,10 @@ fn three_members_lose_their_leader_and_nobody_notices() {
     };
     let leader = (1..=3).find(leads).expect("a leader");
     kill(member(&lab, leader), Signal::SIGKILL).expect("the leader is there");
-    // Longer than a new one takes to be elected.
-    sleep(Duration::from_secs(2));
+    let mut survivors = (1..=3).filter(|number| *number != leader).cycle();
+    wait_until("a new leader is elected", Duration::from_secs(30), || {
+        survivors.next().as_ref().is_some_and(leads)
+    });
     lab.wait_until_healthy(&["n1", "n2", "n3"]);
     lab.join("n4", "p4", 4);
     for (node, before) in ["n1", "n2", "n3"].iter().zip(before) {
@@ -287,11 +289,17 @@ fn a_revoked_lease_is_taken_again_and_a_compaction_behind_the_watch_is_caught_up
     let alive = || lab.etcdctl(&["get", "/tartan/alive/n2", "--print-value-only"]);
     let held = alive();
     assert!(!held.is_empty());
+    // The agent may create the key again before the test can see that it is gone.
+    let created = || {
+        let answer = lab.etcdctl(&["get", "/tartan/alive/n2", "-w", "json"]);
+        serde_json::from_str::<serde_json::Value>(&answer).expect("JSON")["kvs"][0]["create_revision"]
+            .as_u64()
+    };
+    let first = created().expect("a revision");
     for lease in lab.etcdctl(&["lease", "list"]).lines().skip(1) {
         lab.etcdctl(&["lease", "revoke", lease.trim()]);
     }
-    assert_eq!(alive(), "");
-    wait_until("the lease is taken again", PATIENCE, || alive() == held);
+    wait_until("the lease is taken again", PATIENCE, || created() > Some(first) && alive() == held);
     lab.wait_until_healthy(&["n1", "n2"]);
 
     // An agent that is held still while its connection goes and the store forgets what it has not seen.

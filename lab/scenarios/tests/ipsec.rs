@@ -19,10 +19,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use tartan_dataplane::antispoof::TUNNEL_PORTS;
 use tartan_dataplane::nftables::TableFamily;
+use tartan_dataplane::plain::ENCRYPTED_VNIS;
 use tartan_dataplane::{
-    Address, Element, ElementValue, EspDirection, EspKey, EspPeer, Fdb, Link, LinkKind, Neighbor, NetnsRole,
-    Parts, Protocol, Route, RouteKind, Row, Rows, Ruleset, Scope,
+    Address, EspDirection, EspKey, EspPeer, Fdb, Link, LinkKind, Neighbor, NetnsRole, Parts, Protocol, Route,
+    RouteKind, Row, Rows, Ruleset, Scope,
 };
 use tartan_kernel::{Kernel, Marks, PacketSocket, Rtnl, netns};
 use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac};
@@ -164,7 +166,7 @@ fn overlays(node: usize) -> Vec<Row> {
         let [own, address] = [node, other].map(|end| ip(overlay.addresses[end]));
         let route = Route {
             dst: Cidr::host(address),
-            metric: Route::usual_metric(Family::Ipv4),
+            metric: Route::default_metric(Family::Ipv4),
             kind: RouteKind::Link { link: device.clone() },
             source: Some(own),
             mtu: None,
@@ -183,13 +185,17 @@ fn overlays(node: usize) -> Vec<Row> {
 
 /// The part of nftables that drops plain packets, or not.
 fn guard(is_required: bool) -> Vec<Row> {
-    let ruleset = Ruleset { intact: true, parts: Some(Parts::default()), refuses_plain: is_required };
-    let elements = [
-        ElementValue::Tunnel(Protocol::Udp, PORT),
-        ElementValue::EncryptedVxlan(PORT, VNI.try_into().unwrap()),
-    ];
-    let elements = elements.map(|value| Row::Element(Element { table: TableFamily::Inet, value }));
-    [Row::Ruleset(ruleset)].into_iter().chain(elements).collect()
+    let ruleset = Ruleset {
+        intact: true,
+        parts: Some(Parts::default()),
+        refuses_plain: is_required,
+        features: Vec::new(),
+    };
+    vec![
+        Row::Ruleset(ruleset),
+        TUNNEL_PORTS.element(TableFamily::Inet, (Protocol::Udp, PORT)),
+        ENCRYPTED_VNIS.element(TableFamily::Inet, (PORT, tartan_model::Vni::try_from(VNI).unwrap())),
+    ]
 }
 
 /// Two nodes on one wire, without any key.

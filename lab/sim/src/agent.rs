@@ -11,10 +11,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use tartan_api::cni::{Add, Added, Check, Listed};
+use tartan_api::cni::{Add, Added, Check, ListedInterface};
 use tartan_api::prev::ListedRoute;
 use tartan_api::rpc::{Failure, FailureCode, Leave};
-use tartan_api::verb::{Left, Plan, Status};
+use tartan_api::verb::{LeaveResult, Plan, Status};
 use tartan_dataplane::{Link, Row};
 use tartan_decide::{ProxyAnswer, ProxyQuestion};
 use tartan_model::{AttachmentKey, Bandwidth, InterfaceAddress, NodeId, UplinkChoice};
@@ -371,7 +371,7 @@ impl TestAgent {
 
     /// Compares a pod's interface with the result of its ADD.
     pub fn check(&mut self, pod: &str, added: &Added) -> Answer<()> {
-        let listed = Listed {
+        let listed = ListedInterface {
             mac: Some(added.container.mac),
             mtu: Some(added.mtu),
             addresses: added.ips.iter().map(|ip| ip.address).collect(),
@@ -382,7 +382,7 @@ impl TestAgent {
     }
 
     /// Has the node leave the cluster.
-    pub fn leave(&mut self, leave: Leave) -> Answer<Left> {
+    pub fn leave(&mut self, leave: Leave) -> Answer<LeaveResult> {
         self.request(|reply| Event::Leave(LeaveRequest { leave, reply }))
     }
 

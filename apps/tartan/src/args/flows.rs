@@ -6,16 +6,6 @@ use std::time::Duration;
 use clap::Args;
 use tartan_model::Name;
 
-use crate::ssh::SshHost;
-
-/// The machines whose agents are asked.
-#[derive(Debug, Args)]
-pub(crate) struct Hosts {
-    /// Query the agents of these machines with ssh, as a user who may run `tartan` there without a prompt
-    #[arg(long, value_name = "HOST", num_args = 1..)]
-    pub(crate) ssh: Vec<SshHost>,
-}
-
 /// The arguments of `flows`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -50,8 +40,6 @@ pub(crate) struct FlowsArgs {
     /// Print sums by workload pair and port, which reach further back than single connections
     #[arg(long, conflicts_with_all = ["follow", "pod"])]
     pub(crate) summary: bool,
-    #[command(flatten)]
-    pub(crate) hosts: Hosts,
 }
 
 /// The arguments of `ui`.
@@ -71,8 +59,6 @@ pub(crate) struct UiArgs {
     /// Do not open a browser
     #[arg(long)]
     pub(crate) no_open: bool,
-    #[command(flatten)]
-    pub(crate) hosts: Hosts,
 }
 
 /// The arguments of `policy suggest`.
@@ -90,8 +76,6 @@ pub(crate) struct SuggestArgs {
     /// Only use connections that were open within this time, such as 30m or 7d [default: all]
     #[arg(long, value_name = "DURATION", value_parser = period)]
     pub(crate) since: Option<Duration>,
-    #[command(flatten)]
-    pub(crate) hosts: Hosts,
 }
 
 /// The arguments of `policy lint` that concern the flow log.
@@ -103,9 +87,6 @@ pub(crate) struct UnusedArgs {
     /// With --unused, only use connections that were open within this time, such as 7d [default: all]
     #[arg(long, value_name = "DURATION", value_parser = period, requires = "unused")]
     pub(crate) since: Option<Duration>,
-    /// With --unused, query the agents of these machines with ssh
-    #[arg(long, value_name = "HOST", num_args = 1.., requires = "unused")]
-    pub(crate) ssh: Vec<SshHost>,
 }
 
 fn period(text: &str) -> Result<Duration, &'static str> {

@@ -7,11 +7,11 @@ use clap::{Args, Subcommand};
 use tartan_api::explain::{Party, Target};
 use tartan_api::verb::GraphFocus;
 use tartan_model::{Name, PodName, ProtocolNumber};
-use tartan_objects::call::HttpRequest;
+use tartan_objects::http::HttpRequest;
 
 use super::{SuggestArgs, UnusedArgs};
-use crate::lab::OneFamily;
-use crate::usage::Usage;
+use crate::commands::lab::OneFamily;
+use crate::input::usage::Usage;
 
 /// A connection that is asked about.
 #[derive(Debug, Args)]

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use tartan_model::{Cidr, NetworkName};
 use tartan_objects::network::{FastPath, Preset};
 
-use crate::usage::preset;
+use crate::input::usage::preset;
 
 /// How to set up a machine.
 #[derive(Debug, Args)]

@@ -1,7 +1,7 @@
-//! The outcome of `tartan apply --wait`.
+//! Determines the outcome of `tartan apply --wait`.
 //!
-//! The kernel of a node whose agent is down keeps forwarding packets by the old policies. So it is a failure if such a node still
-//! answers, and only a warning if it does not.
+//! A node whose agent is down keeps forwarding packets under the old policies. The command therefore fails if such a
+//! node still answers probes, and only warns if it does not.
 
 use std::collections::BTreeSet;
 
@@ -13,19 +13,20 @@ use tartan_probe::ProbeTarget;
 use crate::health;
 use crate::reply::failure;
 
-/// The nodes whose agents do not respond, and the addresses at which their kernels may answer.
+/// The nodes whose agents do not respond, and the addresses at which to probe their kernels.
 #[derive(Default)]
-pub(super) struct Absentees {
+pub(super) struct AbsentNodes {
     names: Vec<NodeName>,
     targets: Vec<(NodeName, ProbeTarget)>,
 }
 
-impl Absentees {
-    /// Looks the nodes up. One that has never published itself has no pods that others reach.
+impl AbsentNodes {
+    /// Looks up the nodes with these IDs. Unknown nodes are skipped: a node that has never published its entry has no
+    /// pods that other nodes can reach.
     ///
     /// # Errors
-    /// When this node is among them: its view of the others cannot be trusted then.
-    pub(super) fn find(world: &World, ids: &[NodeId]) -> Result<Absentees, Failure> {
+    /// Fails if this node is one of them, because its view of the other nodes may then be outdated.
+    pub(super) fn find(world: &World, ids: &[NodeId]) -> Result<AbsentNodes, Failure> {
         if let Some(own) = world.local.node().filter(|own| ids.contains(&own.id)) {
             let reason = "its agent has lost its lease in the store; see: tartan status";
             return Err(not_in_force(&[format!("{}: {reason}", own.name)]));
@@ -39,16 +40,16 @@ impl Absentees {
                 Family::ALL.into_iter().filter_map(|family| underlay_target(world, peer, family));
             targets.extend(on_underlay.map(|target| (peer.name.clone(), target)));
         }
-        Ok(Absentees { names, targets })
+        Ok(AbsentNodes { names, targets })
     }
 
-    /// Probes the kernels, and returns the nodes that are down altogether. `late` has the reasons of the running agents that did
-    /// not confirm.
+    /// Probes the nodes' kernels, and returns the nodes that are completely down. `late` has a message for each running
+    /// agent that did not confirm the change.
     ///
     /// # Errors
-    /// When the agent or the kernel of an unconfirmed node answers, or nothing can be probed.
+    /// Fails if the agent or kernel of an unconfirmed node is still running, or if probes cannot be sent.
     pub(super) fn conclude(self, mut late: Vec<String>) -> Result<Vec<NodeName>, Failure> {
-        let Absentees { names, targets } = self;
+        let AbsentNodes { names, targets } = self;
         let rows = if targets.is_empty() { Vec::new() } else { health::check(targets)? };
         let answering = rows.into_iter().filter(|row| row.small.is_some() || row.full.is_some());
         let answering: BTreeSet<NodeName> = answering.map(|row| row.whose).collect();
@@ -72,14 +73,14 @@ fn not_in_force(reasons: &[String]) -> Failure {
     failure(FailureCode::NotSettled, message)
 }
 
-/// The peer's own address, which answers also where no path of the pod network works.
+/// Returns a probe target for the peer's underlay address, which is reachable even if the pod network is broken.
 fn underlay_target(world: &World, peer: &Node, family: Family) -> Option<ProbeTarget> {
     let own = world.local.node()?;
     Some(ProbeTarget {
         network: world.networks.iter().next()?.name.clone(),
         path: Path::Direct,
         local: own.address(family)?,
-        // Behind NAT it would be the router that answers.
+        // Skip a peer behind NAT: its router would answer the probe.
         remote: peer.address(family).filter(|_| peer.translated_address(family).is_none())?,
         full: own.mtu,
         device: None,

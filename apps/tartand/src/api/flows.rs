@@ -1,4 +1,5 @@
-//! Answers queries of the flow log. The socket's thread reads conntrack and builds the answer, so that the event loop stays free.
+//! Answers flow log queries. The API socket's thread reads conntrack and builds the answer, so that the event loop is
+//! not blocked.
 
 use std::sync::{Mutex, PoisonError};
 use std::thread;
@@ -18,14 +19,15 @@ use crate::query::View;
 use crate::reply::{error_chain, failure};
 use crate::state::{time_of_millis, unix_micros};
 
-/// Maximum number of open connections that a query examines, and of closed ones that conntrack still has.
+/// Maximum number of open conntrack entries that a query examines. The same limit applies to closed entries.
 const MAX_TRACKED: usize = 32_768;
-/// Maximum time that a query spends waiting for unread events, and again describing connections whose start was missed.
+/// Time limit for each of two steps of a query: waiting for unread conntrack events, and describing the connections
+/// whose start event was missed.
 const CATCH_UP_TIME: Duration = Duration::from_secs(1);
 /// The kernel collects logged packets for 50 ms before it reports them.
 const DENIAL_DELAY: Duration = Duration::from_millis(70);
 
-/// Answers one query at a time, which bounds the memory.
+/// Answers flow log queries one at a time, which limits memory use.
 pub(super) struct FlowQueries {
     inbox: Inbox,
     timeout: Duration,
@@ -37,7 +39,7 @@ impl FlowQueries {
         FlowQueries { inbox, timeout, turn: Mutex::new(()) }
     }
 
-    /// Passes the answer to `encode` before the next query starts.
+    /// Builds the report for a query, and passes it to `encode` before the next query may start.
     pub(super) fn answer<T>(
         &self,
         query: FlowQuery,
@@ -45,13 +47,14 @@ impl FlowQueries {
     ) -> Result<T, Failure> {
         let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
         let start = Instant::now();
-        // Denials are counted first, and their packets are read last. Otherwise the latest ones would seem lost.
+        // Read the counters of denied packets first, and the logged packets last. Otherwise the latest packets would be
+        // counted but not yet logged, and be reported as lost.
         let (source, denied) = self.ask(Needs::DENIALS, |view| {
             Ok((view.flows.recorder()?.source(), view.kernel.denied_by_policies().to_vec()))
         })?;
         let (tracked, skipped) = read_tracked(&source, &query)?;
         thread::sleep(DENIAL_DELAY.saturating_sub(start.elapsed()));
-        // Reading the table makes conntrack destroy the entries that have expired.
+        // Reading the table makes conntrack destroy expired entries. Wait until the resulting events are processed.
         let deadline = Instant::now() + CATCH_UP_TIME;
         let has_backlog = || self.ask(Needs::NOTHING, |view| Ok(view.flows.recorder()?.has_backlog()));
         while has_backlog()? && Instant::now() < deadline {}
@@ -96,7 +99,8 @@ impl FlowQueries {
     }
 }
 
-/// Returns the logged connections of the period in conntrack's table, and the number of those that exceed the limits.
+/// Returns the conntrack entries of logged connections in the queried period, and the number of entries that were
+/// skipped because of [`MAX_TRACKED`].
 fn read_tracked(source: &Source, query: &FlowQuery) -> Result<(Vec<TrackedConnection>, u64), Failure> {
     let (mut tracked, mut open, mut closed, mut skipped) = (Vec::new(), 0, 0, 0);
     let since_ms = query.start(unix_micros() / 1000);
@@ -114,7 +118,7 @@ fn read_tracked(source: &Source, query: &FlowQuery) -> Result<(Vec<TrackedConnec
     Ok((tracked, skipped))
 }
 
-/// Returns the parts of an answer that do not come from the log itself.
+/// Returns the parts of a report that do not come from the log: nodes, pools, and gaps in coverage.
 fn context(view: &View<'_>, lost: Lost, since_ms: u64) -> FlowReport {
     let world = view.state.world();
     let (mut gaps, mut logged) = (Vec::new(), Vec::new());
@@ -131,7 +135,7 @@ fn context(view: &View<'_>, lost: Lost, since_ms: u64) -> FlowReport {
         }
     }
     gaps.extend(view.denials.failure().map(|reason| format!("denied connections are missing: {reason}")));
-    for period in view.conntrack.switches.gaps().iter().filter(|[_, end]| end / 1000 >= since_ms) {
+    for period in view.conntrack.sysctls.gaps().iter().filter(|[_, end]| end / 1000 >= since_ms) {
         let [start, end] = period.map(|time| time_of_millis(time / 1000));
         gaps.push(format!(
             "connections that began on node {} between {start} and {end} may be missing, because another program changed \

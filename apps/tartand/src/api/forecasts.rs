@@ -1,4 +1,5 @@
-//! Answers about all connections, which take time: the event loop only copies its state, and the socket's thread computes.
+//! Answers expensive queries that analyze all connections, such as `plan`, `lint` and `graph`. The event loop only
+//! copies its state, and the API socket's thread does the computation.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -18,22 +19,22 @@ use crate::event::Inbox;
 use crate::kernel::Needs;
 use crate::query::View;
 
-/// How often the connections that staged policies would end are counted for metrics.
-const COUNTED: Duration = Duration::from_secs(60);
+/// Minimum interval between updates of the metric that counts the connections that staged policies would cut.
+const COUNT_INTERVAL: Duration = Duration::from_secs(60);
 
 impl SocketApi {
-    /// What objects would change in the kernel, and for connections.
+    /// Returns how applying these objects would change the kernel, verdicts and established connections.
     pub(super) fn plan(&self, objects: Vec<Object>) -> Result<Plan, Failure> {
         if objects.is_empty() {
             return self.answer(Needs::PLAN, move |view| view.plan(&objects));
         }
         let (needs, members) = (Needs::PLAN.and(Needs::CONNECTIONS), self.cluster.members());
         let (plan, assumed, (before, connections)) = self.answer(needs, move |view| {
-            let assumed = view.assume(&objects, members.as_ref())?;
-            Ok((view.steps_to(&assumed.after), assumed, lent(view)))
+            let assumed = view.predict(&objects, members.as_ref())?;
+            Ok((view.steps_to(&assumed.after), assumed, snapshot(view)))
         })?;
         let forecast = Forecast::new(&before, &assumed.after, &connections);
-        let (outages, changes) = (outages::of(&assumed), assumed.changes.clone());
+        let (outages, changes) = (outages::predict(&assumed), assumed.changes.clone());
         drop((before, assumed));
         trim_heap();
         let Forecast { verdicts, connections, skipped_groups: left_out } = forecast;
@@ -43,15 +44,15 @@ impl SocketApi {
     /// Returns the traffic that these objects would cut although policies allow it.
     pub(super) fn outages(&self, objects: Vec<Object>) -> Result<Vec<ConditionRow>, Failure> {
         let members = self.cluster.members();
-        let assumed = self.answer(Needs::NOTHING, move |view| view.assume(&objects, members.as_ref()))?;
-        // A change that is refused cuts nothing.
-        let outages = if assumed.refusal.is_some() { Vec::new() } else { outages::of(&assumed) };
+        let assumed = self.answer(Needs::NOTHING, move |view| view.predict(&objects, members.as_ref()))?;
+        // A change that would be rejected causes no outages.
+        let outages = if assumed.refusal.is_some() { Vec::new() } else { outages::predict(&assumed) };
         drop(assumed);
         trim_heap();
         Ok(outages)
     }
 
-    /// Rules that do not do what they seem to.
+    /// Returns probable mistakes in policy rules.
     pub(super) fn lint(&self) -> Result<Vec<LintRow>, Failure> {
         self.ask_world(query::lint_policies)
     }
@@ -73,7 +74,7 @@ impl SocketApi {
 
     fn ask_world_with<T>(&self, objects: Vec<Object>, ask: impl FnOnce(&World) -> T) -> Result<T, Failure> {
         let mut world = self.answer(Needs::NOTHING, |view| Ok(Box::new(view.state.world().clone())))?;
-        // An object that cannot be taken is refused when it is applied.
+        // Skip invalid objects. `tartan apply` reports them.
         for update in objects.into_iter().filter_map(|object| Update::from_object(object).ok()) {
             let _ = world.apply(update);
         }
@@ -84,8 +85,8 @@ impl SocketApi {
         Ok(answer)
     }
 
-    /// How many groups the graph leaves out.
-    pub(super) fn groups_left_out(&self) -> Result<u64, Failure> {
+    /// Returns the number of groups of equivalent pods and addresses that the graph omits because of its size limit.
+    pub(super) fn skipped_groups(&self) -> Result<u64, Failure> {
         self.ask_world(query::skipped_groups)
     }
 
@@ -94,10 +95,10 @@ impl SocketApi {
         self.ask_world(|world| query::allowed_connections(world, focus.as_ref()))
     }
 
-    /// This node's living connections that staged policies would end.
+    /// Returns this node's established connections that staged policies would cut.
     pub(super) fn staged(&self) -> Result<Vec<EndingConnection>, Failure> {
-        let lent = self.answer(Needs::CONNECTIONS, |view| Ok(lent(view)))?;
-        Ok(ending(lent))
+        let snapshot = self.answer(Needs::CONNECTIONS, |view| Ok(snapshot(view)))?;
+        Ok(ending(snapshot))
     }
 
     fn ask_world<T>(&self, ask: impl FnOnce(&World) -> T) -> Result<T, Failure> {
@@ -109,40 +110,42 @@ impl SocketApi {
     }
 }
 
-/// Counts connections that staged policies would end, once in a while.
+/// The cached number of connections that staged policies would cut, and the time at which they were counted.
 #[derive(Debug, Default)]
 pub(super) struct StagedCount(Mutex<Option<(Instant, i64)>>);
 
 impl StagedCount {
-    /// The last count, or a new one.
-    pub(super) fn get(&self, inbox: &Inbox, patience: Duration) -> i64 {
-        // Whoever asks at the same time waits for the same count.
+    /// Returns the cached count, or counts again if it is older than [`COUNT_INTERVAL`].
+    pub(super) fn get(&self, inbox: &Inbox, timeout: Duration) -> i64 {
+        // The lock is held while counting, so concurrent callers share one result.
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
         if let Some((at, count)) = *last
-            && now.duration_since(at) < COUNTED
+            && now.duration_since(at) < COUNT_INTERVAL
         {
             return count;
         }
-        // Most clusters have none, and a node may have many connections.
+        // Check for staged policies first: most clusters have none, and listing the connections can be expensive.
         let are_needed =
-            inbox.ask(Needs::NOTHING, patience, |view| query::has_staged_policies(view.state.world()));
-        let lent = are_needed.and_then(|are_needed| {
-            are_needed.then(|| inbox.ask(Needs::CONNECTIONS, patience, lent)).transpose()
+            inbox.ask(Needs::NOTHING, timeout, |view| query::has_staged_policies(view.state.world()));
+        let snapshot = are_needed.and_then(|are_needed| {
+            are_needed.then(|| inbox.ask(Needs::CONNECTIONS, timeout, snapshot)).transpose()
         });
-        // An agent that does not answer is no reason to forget the last count.
-        let Ok(lent) = lent else {
+        // Keep the last count if the event loop does not respond.
+        let Ok(snapshot) = snapshot else {
             return last.map_or(0, |(_, count)| count);
         };
-        let count = lent.map_or(0, |lent| i64::try_from(ending(lent).len()).unwrap_or(i64::MAX));
+        let count = snapshot.map_or(0, |snapshot| i64::try_from(ending(snapshot).len()).unwrap_or(i64::MAX));
         *last = Some((now, count));
         count
     }
 }
 
-/// Copies what the event loop knows, for a thread that computes with it. Boxed: a `World` is a struct of 3 kB, and the thread of
-/// each request, also of an ADD, would have room for several of them on its stack.
-fn lent(view: &View<'_>) -> (Box<World>, Vec<Connection>) {
+/// Copies the agent's model of the cluster and the established connections for use in another thread.
+///
+/// The `World` is boxed because it is a 3 kB struct. Otherwise every request's thread, even for an ADD, would reserve
+/// stack space for several copies.
+fn snapshot(view: &View<'_>) -> (Box<World>, Vec<Connection>) {
     (Box::new(view.state.world().clone()), view.kernel.connections().to_vec())
 }
 

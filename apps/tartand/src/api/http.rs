@@ -1,18 +1,17 @@
-//! What monitoring asks for over HTTP: `/healthz`, `/readyz` and `/metrics`.
+//! The HTTP endpoints for monitoring: `/healthz`, `/readyz` and `/metrics`.
 
 use std::sync::Arc;
 
 use tartan_http::{Handler, Reply};
 
 use crate::api::forecasts::StagedCount;
-use crate::api::observer::{Observer, PATIENCE};
+use crate::api::observer::{HEALTH_TIMEOUT, Observer};
 use crate::cluster::{ClusterBackend, Members};
 use crate::event::Inbox;
 use crate::kernel::Needs;
 use crate::metrics::Metrics;
 use crate::query::View;
 
-/// Answers them.
 pub struct HttpApi {
     inbox: Inbox,
     observer: Observer,
@@ -32,7 +31,7 @@ impl Handler for HttpApi {
 }
 
 impl HttpApi {
-    /// Serves the agent behind this inbox.
+    /// Creates a handler that sends its queries to the event loop through `inbox`.
     pub fn new(inbox: Inbox, cluster: Arc<dyn ClusterBackend>, metrics: Arc<Metrics>) -> HttpApi {
         HttpApi {
             inbox: inbox.clone(),
@@ -43,13 +42,13 @@ impl HttpApi {
     }
 
     fn health(&self) -> Reply {
-        match self.inbox.ask(Needs::NOTHING, PATIENCE, |_| ()) {
+        match self.inbox.ask(Needs::NOTHING, HEALTH_TIMEOUT, |_| ()) {
             Ok(()) => Reply::text(200, "ok\n"),
             Err(failure) => Reply::text(503, format!("{failure}\n")),
         }
     }
 
-    /// One reason a line.
+    /// Answers `/readyz`. If the node is not ready, the body has one reason per line.
     fn readiness(&self) -> Reply {
         let unreadiness = |view: &View<'_>, members: Option<&Members>, is_answering: bool| -> Vec<String> {
             view.unreadiness(members, is_answering).into_iter().map(|report| report.message).collect()
@@ -63,13 +62,13 @@ impl HttpApi {
     }
 
     fn metrics(&self, accept: &str) -> Reply {
-        self.metrics.policy_staged.set(self.staged.get(&self.inbox, PATIENCE));
+        self.metrics.policy_staged.set(self.staged.get(&self.inbox, HEALTH_TIMEOUT));
         let metrics = self.metrics.clone();
         let collected = self.observer.ask(Needs::METRICS, move |view, members, is_answering| {
             view.scrape(members, is_answering, &metrics);
         });
         if collected.is_err() {
-            // What was measured before may not hold any more; counters stay right.
+            // The event loop did not respond, so do not report the node as healthy or ready. Counters remain valid.
             self.metrics.healthy.set(0);
             self.metrics.ready.set(0);
         }

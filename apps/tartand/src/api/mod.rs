@@ -1,4 +1,4 @@
-//! The agent's outside: its socket for the command line and the CNI plugin, and HTTP for monitoring.
+//! The agent's external interfaces: a unix socket for the command line and the CNI plugin, and HTTP for monitoring.
 
 mod confirmation;
 mod flows;
@@ -21,7 +21,7 @@ use tartan_api::cni::{Add, Del, Gc};
 use tartan_api::explain::{Explain, Explanation, Party, Verdict};
 use tartan_api::mesh::PasswordTest;
 use tartan_api::rpc::{Answer, Failure, FailureCode, Leave, Request};
-use tartan_api::verb::{Action, Applied, Left};
+use tartan_api::verb::{Action, Applied, LeaveResult};
 use tartan_decide::query;
 use tartan_model::{NodeName, Runtime};
 use tartan_objects::object::{Object, ObjectKey, ObjectKind, PolicyObjectKind};
@@ -30,11 +30,11 @@ use tartan_rpc::{Client, Handler};
 pub use http::HttpApi;
 pub use observer::show_health;
 
-use crate::api::confirmation::Absentees;
+use crate::api::confirmation::AbsentNodes;
 use crate::api::flows::FlowQueries;
 use crate::api::test_packet::TestPacket;
 use crate::cluster::{
-    ClusterBackend, LeaveRequest, Members, MeshControl, Removal, ServiceTargets, Unconfirmed,
+    ClusterBackend, LeaveRequest, Members, MeshControl, RemoveNodeError, ServiceTargets, Unconfirmed,
 };
 use crate::config::Config;
 use crate::containers::Containers;
@@ -45,14 +45,14 @@ use crate::metrics::Metrics;
 use crate::pods::PodRequest;
 use crate::query::{ClusterHealth, NetworkProposal, View};
 use crate::reply::{Reply, failure};
-use crate::state::{is_about_networks, is_current};
+use crate::state::{affects_conditions, is_current};
 
-/// How long the event loop may take; the plugin gives up after 30 s.
-const PATIENCE: Duration = Duration::from_secs(25);
-/// How long what was written may take to come back from the cluster.
-const RETURN: Duration = Duration::from_secs(1);
-/// How often it is looked for.
-const LOOK: Duration = Duration::from_millis(2);
+/// Maximum time to wait for the event loop. The CNI plugin gives up after 30 s.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
+/// Maximum time to wait for a written object to come back from the store. Also limits the query for a store error.
+const READ_BACK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval between checks whether written objects have reached the event loop.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Serves the agent's socket.
 pub struct SocketApi {
@@ -70,10 +70,10 @@ impl Handler for SocketApi {
 }
 
 impl SocketApi {
-    /// Serves the agent behind this inbox.
+    /// Creates a handler that sends its requests to the event loop through `inbox`.
     pub fn new(inbox: Inbox, cluster: Arc<dyn ClusterBackend>, metrics: Arc<Metrics>) -> SocketApi {
         SocketApi {
-            flows: FlowQueries::new(inbox.clone(), PATIENCE),
+            flows: FlowQueries::new(inbox.clone(), REQUEST_TIMEOUT),
             inbox,
             cluster,
             metrics,
@@ -81,7 +81,6 @@ impl SocketApi {
         }
     }
 
-    /// Also serves containers that run without Kubernetes.
     #[must_use]
     pub fn with_containers(self, containers: Option<Arc<Containers>>) -> SocketApi {
         SocketApi { containers, ..self }
@@ -134,7 +133,7 @@ impl SocketApi {
                 Ok(ok(&self.outages(objects)?))
             }
             Request::Unmatched { objects } => Ok(ok(&self.unmatched(objects)?)),
-            Request::GroupsLeftOut => Ok(ok(&self.groups_left_out()?)),
+            Request::GroupsLeftOut => Ok(ok(&self.skipped_groups()?)),
             Request::Lint => Ok(ok(&self.lint()?)),
             Request::Graph => Ok(ok(&self.graph(None)?)),
             Request::GraphOf(focus) => Ok(ok(&self.graph(Some(focus))?)),
@@ -159,7 +158,8 @@ impl SocketApi {
         }
     }
 
-    /// podman tells a container's labels only after its ADD: until then policies cut it off.
+    /// Handles a CNI ADD. podman reports a container's labels only afterwards, so policy blocks the container's traffic
+    /// until then.
     fn add(&self, mut add: Add, netns: Option<OwnedFd>, client: Client) -> Result<Answer, Failure> {
         let is_podmans = add.container.as_ref().is_some_and(|it| it.runtime == Runtime::Podman);
         let podman = self.containers.as_ref().filter(|containers| is_podmans && containers.has_podman());
@@ -178,18 +178,21 @@ impl SocketApi {
         Ok(added)
     }
 
-    /// Adds why the store cannot be reached, if so: the runtime's message about a pod is the first thing that people see.
+    /// Appends the store's connection error, if any, to a temporary failure. The container runtime's message about a
+    /// pod is the first thing that users see.
     fn with_store_error(&self, failure: Failure) -> Failure {
         if failure.code != FailureCode::TryAgain {
             return failure;
         }
         let error = |view: &View<'_>| view.cluster.connection().err().map(|error| error.to_string());
-        let Ok(Some(error)) = self.inbox.ask(Needs::NOTHING, RETURN, error) else { return failure };
+        let Ok(Some(error)) = self.inbox.ask(Needs::NOTHING, READ_BACK_TIMEOUT, error) else {
+            return failure;
+        };
         Failure { message: format!("{}; the store: {error}", failure.message), ..failure }
     }
 
     fn pod<T: Serialize>(&self, make: impl FnOnce(Reply<T>) -> PodRequest) -> Result<Answer, Failure> {
-        Ok(ok(&self.inbox.request(PATIENCE, |reply| Event::Pod(make(reply)))?))
+        Ok(ok(&self.inbox.request(REQUEST_TIMEOUT, |reply| Event::Pod(make(reply)))?))
     }
 
     fn answer<T: Send + 'static>(
@@ -197,7 +200,7 @@ impl SocketApi {
         needs: Needs,
         answer: impl FnOnce(&View<'_>) -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, Failure> {
-        self.inbox.ask(needs, PATIENCE, answer)?
+        self.inbox.ask(needs, REQUEST_TIMEOUT, answer)?
     }
 
     fn ask<T: Serialize + Send + 'static>(
@@ -208,7 +211,8 @@ impl SocketApi {
         Ok(ok(&self.answer(needs, answer)?))
     }
 
-    /// Also tells who lives. The cluster is asked from here: the event loop does not wait for it.
+    /// Like [`Self::ask`], but also passes the nodes whose agents are running. This thread fetches that list from the
+    /// cluster, so that the event loop does not block.
     fn ask_with_members<T: Serialize + Send + 'static>(
         &self,
         needs: Needs,
@@ -218,8 +222,10 @@ impl SocketApi {
         self.ask(needs, move |view| answer(view, members.as_ref()))
     }
 
-    /// Policies judge the pods behind a Service. The cluster is asked from here, as it takes a while. Without its answer the
-    /// address is judged as it is: people ask most when something is away.
+    /// Explains a connection. If the destination is a Service, policies are evaluated for the pods behind it.
+    ///
+    /// The Service lookup is slow, so it runs in this thread. If the store is unreachable, the address is evaluated as
+    /// given, because users need `explain` most during outages.
     fn explain(&self, asked: Explain) -> Result<Explanation, Failure> {
         let (service, hint) = match asked.destination {
             Party::Address(address) => match self.service_at(address, &asked) {
@@ -236,13 +242,13 @@ impl SocketApi {
             None => view.explain(&asked, members),
         };
         let first = explain.clone();
-        let mut told = self.answer(Needs::EXPLAIN, move |view| first(view, None))?;
-        // A problem is confirmed with what is too expensive for each of many questions.
-        if told.problem.is_some() || told.hint.is_some() {
+        let mut explained = self.answer(Needs::EXPLAIN, move |view| first(view, None))?;
+        // Confirm a suspected problem with fresh data, which is too expensive to read for every query.
+        if explained.problem.is_some() || explained.hint.is_some() {
             let members = self.cluster.members();
-            told = self.answer(Needs::STATUS, move |view| explain(view, members.as_ref()))?;
+            explained = self.answer(Needs::STATUS, move |view| explain(view, members.as_ref()))?;
         }
-        Ok(Explanation { hint: told.hint.or(hint), ..told })
+        Ok(Explanation { hint: explained.hint.or(hint), ..explained })
     }
 
     fn explain_with_probe(&self, asked: &Explain) -> Result<Explanation, Failure> {
@@ -253,15 +259,16 @@ impl SocketApi {
             Explanation { probe: Some(packet.send(place.as_ref(), &explained)?), ..explained };
         if explained.verdict == Verdict::Allow && explained.problem.is_none() && !explained.works() {
             let (members, ends) = (self.cluster.members(), [explained.from, explained.to]);
-            let suspect =
-                move |view: &View<'_>| Ok(ClusterHealth::new(view, members.as_ref()).silent_end(ends));
+            let suspect = move |view: &View<'_>| {
+                Ok(ClusterHealth::new(view, members.as_ref()).unknown_health_hint(ends))
+            };
             explained.problem = self.answer(Needs::NOTHING, suspect)?;
             explained.hint = explained.hint.filter(|_| explained.problem.is_none());
         }
         Ok(explained)
     }
 
-    /// What `tartan peers` shows. If a peer does not answer, a route of another program may be the reason, so these are read.
+    /// Answers `tartan peers`. If a peer has a problem, also reads other programs' routes, which may be the cause.
     fn peers(&self) -> Result<Answer, Failure> {
         let peers = self.answer(Needs::PROBES, |view| Ok(view.peers()))?;
         if peers.iter().all(|peer| peer.reason.is_none()) {
@@ -281,13 +288,14 @@ impl SocketApi {
         self.cluster.mesh().ok_or_else(|| invalid(message))
     }
 
-    /// Waits for the threads of the sleeve, not for the event loop: a peer that is away takes seconds.
+    /// Tests this node's passwords against its peers. An unreachable peer takes seconds to time out, so this thread
+    /// waits for the tunnel's threads directly, without involving the event loop.
     fn test_passwords(&self) -> Result<PasswordTest, Failure> {
         let tunnel = self.answer(Needs::NOTHING, |view| Ok(view.tunnel.backend()))?;
         let (reply, answer) = Reply::channel();
         tunnel.test_passwords(reply);
         let late = |_| Err(failure(FailureCode::TryAgain, "the test timed out; try again"));
-        let found = answer.recv_timeout(PATIENCE).unwrap_or_else(late)?;
+        let found = answer.recv_timeout(REQUEST_TIMEOUT).unwrap_or_else(late)?;
         self.answer(Needs::NOTHING, move |view| Ok(view.password_test(&found)))
     }
 
@@ -308,13 +316,13 @@ impl SocketApi {
         Ok(applied)
     }
 
-    /// Waits until the event loop knows the objects about networks as they were written, so that its next answers heed them.
-    /// They come back from the cluster within milliseconds, unless it fails just now.
+    /// Waits until the event loop has received the written objects that can affect the node's conditions, so that later
+    /// queries reflect them. This takes milliseconds unless the store fails.
     fn wait_until_current(&self, mut objects: Vec<Object>) {
-        objects.retain(is_about_networks);
-        let until = Instant::now() + RETURN;
+        objects.retain(affects_conditions);
+        let until = Instant::now() + READ_BACK_TIMEOUT;
         while !objects.is_empty() {
-            thread::sleep(LOOK);
+            thread::sleep(POLL_INTERVAL);
             let left = until.saturating_duration_since(Instant::now());
             let missing = move |view: &View<'_>| {
                 objects.retain(|object| !is_current(view.state.world(), object));
@@ -325,18 +333,18 @@ impl SocketApi {
         }
     }
 
-    /// Waits for every node to confirm. Returns the nodes that are down.
+    /// Waits for every node to confirm that it enforces the written objects. Returns the nodes that are down.
     fn wait_for_all(&self) -> Result<Vec<NodeName>, Failure> {
         let Unconfirmed { late, absent } = self.cluster.wait_for_all()?;
         let absentees = if absent.is_empty() {
-            Absentees::default()
+            AbsentNodes::default()
         } else {
-            self.answer(Needs::NOTHING, move |view| Absentees::find(view.state.world(), &absent))?
+            self.answer(Needs::NOTHING, move |view| AbsentNodes::find(view.state.world(), &absent))?
         };
         absentees.conclude(late)
     }
 
-    /// Fills in what is decided when an object is written first.
+    /// Fills in the settings of a ClusterNetwork that are chosen at its first write, keeping those already stored.
     fn complete(&self, object: &mut Object) -> Result<(), Failure> {
         let name = object.name();
         let Object::ClusterNetwork(network) = object else { return Ok(()) };
@@ -362,34 +370,35 @@ impl SocketApi {
         Ok(applied(kind, name, Action::Deleted))
     }
 
-    /// This node leaves, or another one is taken out whose agent is dead.
-    fn leave(&self, leave: Leave) -> Result<Left, Failure> {
+    /// Removes a node from the cluster: either this node, or another node whose agent is down.
+    fn leave(&self, leave: Leave) -> Result<LeaveResult, Failure> {
         if let Some(node) = &leave.node {
-            let called = node.clone();
-            // If the loop cannot say, the cluster's word is enough.
-            let known = self.answer(Needs::NOTHING, move |view| Ok(view.known_nodes(&called)));
+            let name_or_id = node.clone();
+            // If the event loop does not respond, rely on the store's data alone.
+            let known = self.answer(Needs::NOTHING, move |view| Ok(view.known_nodes(&name_or_id)));
             match self.cluster.remove_node(node, known.unwrap_or_default()) {
                 Ok(left) => return Ok(left),
-                Err(Removal::Refused(failure)) => return Err(failure),
-                Err(Removal::This) => {}
+                Err(RemoveNodeError::Refused(failure)) => return Err(failure),
+                Err(RemoveNodeError::LocalNode) => {}
             }
         }
-        self.inbox.request(PATIENCE, |reply| Event::Leave(LeaveRequest { leave, reply }))
+        self.inbox.request(REQUEST_TIMEOUT, |reply| Event::Leave(LeaveRequest { leave, reply }))
     }
 }
 
-/// Has the agent start again with the configuration as it is now.
+/// Restarts the agent with the current configuration, if that configuration is valid.
 fn restart() -> Result<(), Failure> {
     if let Err(refused) = Config::load(tartan_api::VERSION) {
         return Err(invalid(format!(
             "the new configuration is invalid, so the agent keeps the previous one: {refused}"
         )));
     }
-    // The event loop reads it, and ends after this answer is on its way.
+    // The event loop handles the signal, and exits after this response has been sent.
     kill(Pid::this(), Signal::SIGHUP).map_err(|error| failure(FailureCode::TryAgain, error.to_string()))
 }
 
-/// What became of an object. Where two groups have a kind of one name, the version says which is meant.
+/// Returns the result of applying or deleting an object. Calico and Kubernetes both have a kind NetworkPolicy, so the
+/// result includes the API version for Calico's.
 fn applied(kind: ObjectKind, name: String, action: Action) -> Applied {
     let is_calicos = kind == ObjectKind::Policy(PolicyObjectKind::CalicoNetworkPolicy);
     let api_version = is_calicos.then(|| kind.api_version().to_owned());
@@ -400,7 +409,6 @@ fn invalid(message: String) -> Failure {
     failure(FailureCode::Invalid, message)
 }
 
-/// An answer with what was asked for.
 fn ok<T: Serialize>(value: &T) -> Answer {
     match serde_json::to_value(value) {
         Ok(value) => Answer::Ok(value),

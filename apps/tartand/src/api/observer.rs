@@ -1,4 +1,4 @@
-//! Asking the event loop again and again how the node is: for monitoring, and to show it in the cluster.
+//! Queries the event loop for the node's health, both for monitoring and to publish it in the cluster.
 
 use std::sync::Arc;
 use std::thread;
@@ -12,13 +12,13 @@ use crate::event::Inbox;
 use crate::kernel::Needs;
 use crate::query::View;
 
-/// How long the event loop may take to show that it turns.
-pub(super) const PATIENCE: Duration = Duration::from_secs(1);
-/// How often the cluster learns how the node is: while no pod can be added, and from then on.
-const STARTING: Duration = Duration::from_secs(1);
-const STARTED: Duration = Duration::from_secs(10);
+/// Maximum time that the event loop may take to answer a health query.
+pub(super) const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
+/// Intervals at which the node's health is published: before the node can accept pods, and afterwards.
+const STARTUP_INTERVAL: Duration = Duration::from_secs(1);
+const NORMAL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Asks the event loop.
+/// A client for health queries to the event loop.
 pub(super) struct Observer {
     inbox: Inbox,
     cluster: Arc<dyn ClusterBackend>,
@@ -29,48 +29,47 @@ impl Observer {
         Observer { inbox, cluster }
     }
 
-    /// Asks the event loop; it learns who lives only if the answer depends on that, as that costs the cluster a lot.
+    /// Runs `answer` in the event loop. The list of running agents is expensive for the store, so it is fetched only if
+    /// the answer depends on it.
     pub(super) fn ask<T: Send + 'static>(
         &self,
         needs: Needs,
         answer: impl FnOnce(&View<'_>, Option<&Members>, bool) -> T + Send + 'static,
     ) -> Result<T, Failure> {
         let is_answering = self.cluster.is_reachable();
-        let first = self.inbox.ask(needs, PATIENCE, move |view| {
+        let first = self.inbox.ask(needs, HEALTH_TIMEOUT, move |view| {
             if view.needs_members() { Err(answer) } else { Ok(answer(view, None, is_answering)) }
         })?;
         match first {
             Ok(answered) => Ok(answered),
             Err(answer) => {
                 let members = self.cluster.members();
-                self.inbox.ask(needs, PATIENCE, move |view| answer(view, members.as_ref(), is_answering))
+                self.inbox
+                    .ask(needs, HEALTH_TIMEOUT, move |view| answer(view, members.as_ref(), is_answering))
             }
         }
     }
 
-    /// Shows how the node is until the event loop has ended.
+    /// Publishes the node's health periodically, until the event loop stops.
     fn show_health(&self) {
         loop {
             let pause = match self.ask(Needs::READINESS, |view, members, _| view.health(members)) {
                 Ok(health) => {
-                    let pause = if health.admits_pods { STARTED } else { STARTING };
-                    self.cluster.show_health(health);
+                    let pause = if health.admits_pods { NORMAL_INTERVAL } else { STARTUP_INTERVAL };
+                    self.cluster.publish_health(health);
                     pause
                 }
                 Err(failure) if failure.code == FailureCode::Stopping => return,
-                Err(_) => STARTED,
+                Err(_) => NORMAL_INTERVAL,
             };
             thread::sleep(pause);
         }
     }
 }
 
-/// Starts a thread that shows in the cluster how the node is, if the cluster has a place for that.
-///
-/// # Errors
-/// When no thread can be started.
+/// Starts a thread that publishes the node's health, if the cluster backend supports that.
 pub fn show_health(inbox: Inbox, cluster: Arc<dyn ClusterBackend>) -> anyhow::Result<()> {
-    if cluster.shows_health() {
+    if cluster.publishes_health() {
         let observer = Observer::new(inbox, cluster);
         let thread = thread::Builder::new().name("health".into());
         thread.spawn(move || observer.show_health()).context("cannot start a thread")?;

@@ -1,4 +1,4 @@
-//! Completes a forecast of outages with what only this machine can find out: its routes, and whether peers' ports are reachable.
+//! Completes a forecast of outages with checks that need I/O: reading this machine's routes, and testing peers' ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -11,17 +11,17 @@ use tartan_decide::{Evidence, PathRequirement};
 use tartan_kernel::Kernel;
 use tartan_model::{Cidr, Names, Path};
 
-use crate::query::Assumption;
+use crate::query::Prediction;
 
 /// Maximum number of ports that are tested. Firewalls rarely differ between the nodes of a larger cluster.
 const MAX_PORTS: usize = 128;
 /// How long a port may take to answer. Linux sends one ICMP error per second and host after a short burst (icmp(7)).
 const TIMEOUT: Duration = Duration::from_millis(1500);
-/// The interval between tries.
+/// Interval between test packets to a port.
 const RETRY: Duration = Duration::from_millis(50);
 
-/// Returns all outages of a change. Takes up to [`TIMEOUT`].
-pub(super) fn of(assumed: &Assumption) -> Vec<ConditionRow> {
+/// Returns all outages that a change would cause. Takes up to [`TIMEOUT`].
+pub(super) fn predict(assumed: &Prediction) -> Vec<ConditionRow> {
     if let Some(reason) = &assumed.refusal {
         return vec![ConditionRow {
             code: "Refused".into(),
@@ -65,7 +65,8 @@ fn unmet(requirements: &[PathRequirement]) -> Vec<ConditionRow> {
     peers.into_iter().map(row).collect()
 }
 
-/// Returns the closed UDP ports that do not answer with "port unreachable".
+/// Probes UDP ports that should be closed, and returns those that do not answer with ICMP "port unreachable". A
+/// firewall probably blocks them.
 fn silent_ports(ports: BTreeSet<SocketAddr>) -> BTreeSet<SocketAddr> {
     let connect = |port: SocketAddr| {
         let any = if port.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
@@ -86,7 +87,7 @@ fn silent_ports(ports: BTreeSet<SocketAddr>) -> BTreeSet<SocketAddr> {
     waiting.into_iter().map(|(port, _)| port).collect()
 }
 
-/// Returns the routes of this machine that new pools would take traffic from.
+/// Returns a warning for each new pool that overlaps an existing route of this machine.
 fn covered_routes(pools: &[Cidr]) -> Vec<ConditionRow> {
     if pools.is_empty() {
         return Vec::new();

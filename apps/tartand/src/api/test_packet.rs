@@ -23,7 +23,6 @@ use crate::reply::failure;
 /// How long to wait for an answer, in milliseconds. TCP repeats its first packet after one second (RFC 6298).
 const TIMEOUT_MS: u16 = 2500;
 
-/// A packet to send.
 pub(super) struct TestPacket {
     kind: Kind,
     from: SocketAddr,
@@ -54,7 +53,8 @@ impl TestPacket {
         if asked.http.is_some() {
             return Err(failure(FailureCode::Invalid, "--probe sends no HTTP request; omit --http"));
         }
-        // The explanation names the pod behind a Service or a host port, and the client must go the same way as users do.
+        // For a Service or a host port, `explained.to` is the pod behind it. Send to the original address instead, so
+        // that the packet takes the same path as real traffic.
         let server = if let Party::Address(address) = asked.destination { address } else { explained.to };
         let from = SocketAddr::new(explained.from, asked.source_port.unwrap_or(0));
         Ok(TestPacket { kind, from, to: SocketAddr::new(server, asked.port) })
@@ -87,7 +87,7 @@ impl TestPacket {
             IpAddr::V4(_) => setsockopt(&socket, sockopt::Ipv4RecvErr, &true)?,
             IpAddr::V6(_) => setsockopt(&socket, sockopt::Ipv6RecvErr, &true)?,
         }
-        // Closing then leaves nothing in TIME_WAIT, so that the same source port can be used again.
+        // With a linger time of 0, closing skips TIME_WAIT, so the same source port can be used again.
         if self.from.port() != 0 {
             setsockopt(&socket, sockopt::Linger, &nix::libc::linger { l_onoff: 1, l_linger: 0 })?;
         }
@@ -145,7 +145,7 @@ impl TestPacket {
     }
 }
 
-/// Returns who sent the ICMP error that is queued at a socket, if there is one (`IP_RECVERR` in ip(7)).
+/// Returns the sender of the ICMP error in a socket's error queue, if any (`IP_RECVERR` in ip(7)).
 fn icmp_sender(socket: RawFd) -> Option<IpAddr> {
     let (mut data, mut control) = ([0; 8], vec![0; 256]);
     let mut data = [IoSliceMut::new(&mut data)];
@@ -159,7 +159,7 @@ fn icmp_sender(socket: RawFd) -> Option<IpAddr> {
     })
 }
 
-/// Opens a pod's namespace, if its path still leads there.
+/// Opens a pod's network namespace. Fails if its path now refers to a different namespace.
 fn open(place: &NetnsPlace) -> io::Result<OwnedFd> {
     let found = netns::open(Path::new(&place.path)).map_err(io::Error::other)?;
     let is_same = netns::id(found.as_fd()).map_err(io::Error::other)? == (place.device, place.inode);

@@ -1,4 +1,4 @@
-//! Answers about connections as long as they hold, and the questions that are on their way to the event loop.
+//! Caches the event loop's authorization answers per connection, and tracks the queries that are still pending.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -7,75 +7,82 @@ use std::sync::Arc;
 use tartan_decide::{AnswerLifetime, CacheInvalidation, ProxyAnswer, ProxyQuestion};
 use tartan_model::AttachmentKey;
 
-/// The most answers that are kept; all go when there are more.
-const MOST_ANSWERS: usize = 4096;
-/// The most questions on their way, and how many each proxy may ask even then.
-const MOST_QUESTIONS: usize = 1000;
+/// Maximum number of cached answers. A full cache is cleared.
+const MAX_ANSWERS: usize = 4096;
+/// Maximum number of pending queries to the event loop.
+const MAX_QUESTIONS: usize = 1000;
+/// Number of pending queries that each proxy may have even when [`MAX_QUESTIONS`] is reached.
 const GUARANTEED_QUESTIONS: usize = 16;
 
-/// What is known, whatever the client's port is. `W` is a request that waits for an answer.
+/// The cache of answers. Its keys ignore the client's port. `W` is the type of a request that waits for an answer.
 pub(super) struct Answers<W> {
     known: HashMap<ProxyQuestion, Arc<ProxyAnswer>>,
-    /// Requests by the question that they wait for, and the number that it was asked at.
+    /// The waiting requests, by their query and the generation in which it was sent.
     waiting: HashMap<(u64, ProxyQuestion), Vec<W>>,
-    /// Grows with each change of what answers depend on.
-    number: u64,
+    /// The cache's generation. It increases with each invalidation.
+    generation: u64,
 }
 
-/// What becomes of a request.
-pub(super) enum Found<W> {
-    /// Its answer is known.
+/// The result of a cache lookup.
+pub(super) enum Lookup<W> {
+    /// The answer is cached.
     Answer(W, Arc<ProxyAnswer>),
-    /// It waits for an answer. The event loop has to be asked, unless somebody did; the number belongs to the question.
+    /// The request was queued. With `Some(generation)`, the caller must query the event loop. With `None`, the same
+    /// query is already pending.
     Waits(Option<u64>),
-    /// Too many questions are on their way.
-    Surplus(W),
+    /// The request was rejected, because too many queries are pending.
+    Overloaded(W),
 }
 
 impl<W> Default for Answers<W> {
     fn default() -> Self {
-        Answers { known: HashMap::new(), waiting: HashMap::new(), number: 0 }
+        Answers { known: HashMap::new(), waiting: HashMap::new(), generation: 0 }
     }
 }
 
 impl<W> Answers<W> {
-    /// Looks up what is known for a request.
-    pub(super) fn find(&mut self, question: &ProxyQuestion, request: W) -> Found<W> {
+    /// Returns the cached answer for a request, or queues the request until the answer arrives.
+    pub(super) fn find(&mut self, question: &ProxyQuestion, request: W) -> Lookup<W> {
         let question = without_port(question);
         if let Some(answer) = self.known.get(&question) {
-            return Found::Answer(request, answer.clone());
+            return Lookup::Answer(request, answer.clone());
         }
         let mut own = self.waiting.keys().filter(|(_, other)| other.proxy == question.proxy);
-        let is_full = self.waiting.len() >= MOST_QUESTIONS && own.nth(GUARANTEED_QUESTIONS - 1).is_some();
-        match self.waiting.entry((self.number, question)) {
+        let is_full = self.waiting.len() >= MAX_QUESTIONS && own.nth(GUARANTEED_QUESTIONS - 1).is_some();
+        match self.waiting.entry((self.generation, question)) {
             Entry::Occupied(mut waiting) => {
                 waiting.get_mut().push(request);
-                Found::Waits(None)
+                Lookup::Waits(None)
             }
-            Entry::Vacant(_) if is_full => Found::Surplus(request),
+            Entry::Vacant(_) if is_full => Lookup::Overloaded(request),
             Entry::Vacant(waiting) => {
                 waiting.insert(vec![request]);
-                Found::Waits(Some(self.number))
+                Lookup::Waits(Some(self.generation))
             }
         }
     }
 
-    /// Takes in the answer to a question, and returns the requests that waited for it. It is kept if it holds for others, and
-    /// nothing has changed since the question was asked.
-    pub(super) fn put(&mut self, number: u64, question: &ProxyQuestion, answer: &Arc<ProxyAnswer>) -> Vec<W> {
+    /// Handles the answer to a query, and returns the requests that waited for it. The answer is cached if it also
+    /// applies to other connections, and there was no invalidation since the query was sent.
+    pub(super) fn put(
+        &mut self,
+        generation: u64,
+        question: &ProxyQuestion,
+        answer: &Arc<ProxyAnswer>,
+    ) -> Vec<W> {
         let question = without_port(question);
-        if number == self.number && answer.lifetime() != AnswerLifetime::ThisConnection {
-            if self.known.len() >= MOST_ANSWERS {
+        if generation == self.generation && answer.lifetime() != AnswerLifetime::ThisConnection {
+            if self.known.len() >= MAX_ANSWERS {
                 self.known.clear();
             }
             self.known.insert(question.clone(), answer.clone());
         }
-        self.waiting.remove(&(number, question)).unwrap_or_default()
+        self.waiting.remove(&(generation, question)).unwrap_or_default()
     }
 
-    /// Forgets answers that depend on what has changed.
+    /// Removes the cached answers that depend on the changes in `touched`, and starts a new generation.
     pub(super) fn forget(&mut self, touched: &CacheInvalidation) {
-        self.number += 1;
+        self.generation += 1;
         match touched {
             CacheInvalidation::All => self.known.clear(),
             CacheInvalidation::Addresses(addresses) => self.known.retain(|question, answer| {
@@ -86,7 +93,7 @@ impl<W> Answers<W> {
         }
     }
 
-    /// Forgets what the proxy of a pod was answered.
+    /// Removes the cached answers for a pod's proxy.
     pub(super) fn close(&mut self, pod: &AttachmentKey) {
         self.known.retain(|question, _| question.proxy != *pod);
     }
@@ -120,16 +127,16 @@ mod tests {
     }
 
     fn is_known(answers: &mut Answers<u8>, question: &ProxyQuestion) -> bool {
-        matches!(answers.find(question, 0), Found::Answer(..))
+        matches!(answers.find(question, 0), Lookup::Answer(..))
     }
 
     #[test]
     fn requests_with_one_question_wait_for_one_answer() {
         let mut answers = Answers::default();
         let asked = question("web", "10.244.0.7", 40_000);
-        assert!(matches!(answers.find(&asked, 1), Found::Waits(Some(0))));
-        assert!(matches!(answers.find(&question("web", "10.244.0.7", 40_001), 2), Found::Waits(None)));
-        assert!(matches!(answers.find(&question("web", "10.244.0.8", 40_000), 3), Found::Waits(Some(0))));
+        assert!(matches!(answers.find(&asked, 1), Lookup::Waits(Some(0))));
+        assert!(matches!(answers.find(&question("web", "10.244.0.7", 40_001), 2), Lookup::Waits(None)));
+        assert!(matches!(answers.find(&question("web", "10.244.0.8", 40_000), 3), Lookup::Waits(Some(0))));
         assert_eq!(answers.put(0, &asked, &other_account()), [1, 2]);
         assert!(is_known(&mut answers, &question("web", "10.244.0.7", 40_002)));
     }
@@ -140,15 +147,15 @@ mod tests {
         let asked = question("web", "10.244.0.7", 40_000);
         answers.find(&asked, 1);
         answers.forget(&CacheInvalidation::All);
-        // A request that comes now does not get an answer of before.
-        assert!(matches!(answers.find(&asked, 2), Found::Waits(Some(1))));
+        // A request that arrives after the invalidation must not get the answer to the earlier query.
+        assert!(matches!(answers.find(&asked, 2), Lookup::Waits(Some(1))));
         assert_eq!(answers.put(0, &asked, &other_account()), [1]);
         assert_eq!(answers.put(1, &asked, &Arc::new(ProxyAnswer::Unknown)), [2]);
-        assert!(!is_known(&mut answers, &asked), "what is unknown may be known the next moment");
+        assert!(!is_known(&mut answers, &asked), "the answer Unknown must not be cached");
     }
 
     #[test]
-    fn a_change_ends_the_answers_that_depend_on_it() {
+    fn a_change_invalidates_the_answers_that_depend_on_it() {
         let [one, other] = ["10.244.0.7", "10.244.0.8"].map(|client| question("web", client, 0));
         let by_node = question("web", "10.244.0.0", 0);
         let filled = || {
@@ -173,16 +180,16 @@ mod tests {
     }
 
     #[test]
-    fn there_are_so_many_answers_and_questions_and_no_more() {
+    fn cached_answers_and_pending_queries_are_limited() {
         let mut answers = Answers::default();
         let nth = |n: usize| question("web", &format!("10.244.{}.{}", n / 256, n % 256), 0);
-        for n in 0..MOST_QUESTIONS {
-            assert!(matches!(answers.find(&nth(n), n), Found::Waits(Some(0))));
+        for n in 0..MAX_QUESTIONS {
+            assert!(matches!(answers.find(&nth(n), n), Lookup::Waits(Some(0))));
         }
-        assert!(matches!(answers.find(&nth(MOST_QUESTIONS), 7), Found::Surplus(7)));
-        assert!(matches!(answers.find(&nth(0), 8), Found::Waits(None)));
-        assert!(matches!(answers.find(&question("db", "10.244.0.7", 0), 9), Found::Waits(Some(0))));
-        (0..=MOST_ANSWERS).for_each(|n| drop(answers.put(0, &nth(n), &other_account())));
+        assert!(matches!(answers.find(&nth(MAX_QUESTIONS), 7), Lookup::Overloaded(7)));
+        assert!(matches!(answers.find(&nth(0), 8), Lookup::Waits(None)));
+        assert!(matches!(answers.find(&question("db", "10.244.0.7", 0), 9), Lookup::Waits(Some(0))));
+        (0..=MAX_ANSWERS).for_each(|n| drop(answers.put(0, &nth(n), &other_account())));
         assert_eq!(answers.known.len(), 1);
     }
 }

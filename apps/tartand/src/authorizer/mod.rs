@@ -1,7 +1,8 @@
-//! Answers the proxies of this node's pods: may this request be? They ask by a socket in the pod's network namespace.
+//! Answers authorization requests from the proxies of this node's pods. Each proxy connects to a socket in its pod's
+//! network namespace.
 //!
-//! A thread of its own answers, from what the event loop has said about the connection before. What it does not know it asks the
-//! event loop, which knows all policies; a change of these ends answers before the kernel hears of it.
+//! A separate thread answers from a cache. On a cache miss it queries the event loop, which knows all policies. A
+//! policy change invalidates the cached answers before it is applied to the kernel.
 
 mod cache;
 mod refused;
@@ -17,29 +18,26 @@ use tartan_model::AttachmentKey;
 
 pub use thread::AuthorizerThread;
 
-/// Takes the event loop's answer to a question. It is dropped if the loop ends before.
-pub type Answered = Box<dyn FnOnce(ProxyAnswer) + Send>;
+/// The callback that receives the event loop's answer to a query. It is dropped without a call if the loop ends first.
+pub type AnswerCallback = Box<dyn FnOnce(ProxyAnswer) + Send>;
 
-/// Where the event loop takes questions; returns false if it has ended.
-pub type QuestionSink = Arc<dyn Fn(ProxyQuestion, Answered) -> bool + Send + Sync>;
+/// The callback that sends a query to the event loop. It returns false if the loop has ended.
+pub type QuestionSink = Arc<dyn Fn(ProxyQuestion, AnswerCallback) -> bool + Send + Sync>;
 
-/// Answers proxies.
+/// A server for the authorization requests of pods' proxies.
 pub trait Authorizer: Send + Sync {
-    /// Answers the proxy of a pod, which connects to this listener.
-    ///
-    /// # Errors
-    /// When the system has no room for it.
+    /// Starts to serve a pod's proxy on `listener`.
     fn open(&self, pod: &AttachmentKey, listener: UnixListener) -> io::Result<()>;
 
-    /// Answers the pod no more. Once this returns, nothing here keeps its network namespace.
+    /// Stops serving a pod. When this returns, no socket of the server keeps the pod's network namespace alive.
     fn close(&self, pod: &AttachmentKey);
 
-    /// Ends answers that depend on what has changed.
+    /// Invalidates the cached answers that depend on the changes in `touched`.
     fn forget(&self, touched: &CacheInvalidation);
 
-    /// Whether the pod's proxy has asked anything since it is answered.
+    /// Returns true if the pod's proxy has sent a request since [`Authorizer::open`].
     fn has_asked(&self, pod: &AttachmentKey) -> bool;
 
-    /// What was refused of late; times are counted from `start`.
+    /// Returns the recently denied requests. Their times are relative to `start`.
     fn refused(&self, start: Instant) -> Vec<RefusedRequest>;
 }

@@ -1,23 +1,24 @@
-//! Calls that proxies were told to refuse, for `tartan denied`.
+//! Records the requests that the agent denied to pods' proxies, for `tartan denied`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use tartan_decide::{RefusedRequest, Step};
-use tartan_objects::call::HttpRequest;
+use tartan_objects::http::HttpRequest;
 
-/// How many kinds of calls are kept, and how many of one client. The oldest are forgotten first.
-const MOST: usize = 1024;
-const MOST_OF_ONE: usize = 128;
-/// The most characters of each text.
-const LONGEST: usize = 200;
+/// Maximum number of entries. The least recently updated entry is evicted first.
+const MAX_ENTRIES: usize = 1024;
+/// Maximum number of entries for one client address.
+const MAX_ENTRIES_PER_CLIENT: usize = 128;
+/// Maximum number of characters stored for a method, path, host or account.
+const MAX_TEXT_LENGTH: usize = 200;
 
-/// What was refused, and how often.
+/// Counters of denied requests.
 #[derive(Default)]
-pub(super) struct RefusedCalls(BTreeMap<Kind, Count>);
+pub(super) struct DeniedRequests(BTreeMap<Kind, Count>);
 
-/// Calls that are counted together.
+/// The key under which similar requests are counted together.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Kind {
     client: IpAddr,
@@ -27,15 +28,16 @@ struct Kind {
 }
 
 struct Count {
-    /// What refused the last one.
+    /// The policy step that denied the most recent request.
     by: Option<Step>,
     count: u64,
     first: Instant,
     last: Instant,
 }
 
-impl RefusedCalls {
-    /// Counts a call that is refused now: by a step of policy, or as the client shows the certificate of another account.
+impl DeniedRequests {
+    /// Counts a denied request. `by` is the policy step that denied it. `account` is set instead if the client
+    /// presented the certificate of another service account.
     pub(super) fn note(
         &mut self,
         (client, server): (IpAddr, SocketAddr),
@@ -53,7 +55,7 @@ impl RefusedCalls {
         *count = Count { by: by.cloned(), count: count.count + 1, first: count.first, last: now };
     }
 
-    /// All of them; times are counted from `start`.
+    /// Returns all entries. Their times are relative to `start`.
     pub(super) fn since(&self, start: Instant) -> Vec<RefusedRequest> {
         let row = |(kind, Count { by, count, first, last }): (&Kind, &Count)| {
             let Kind { client, server, http, account } = kind.clone();
@@ -73,8 +75,8 @@ impl RefusedCalls {
     }
 
     fn make_room(&mut self, client: IpAddr) {
-        let is_busy = self.0.keys().filter(|kind| kind.client == client).count() >= MOST_OF_ONE;
-        if !is_busy && self.0.len() < MOST {
+        let is_busy = self.0.keys().filter(|kind| kind.client == client).count() >= MAX_ENTRIES_PER_CLIENT;
+        if !is_busy && self.0.len() < MAX_ENTRIES {
             return;
         }
         let candidates = self.0.iter().filter(|(kind, _)| !is_busy || kind.client == client);
@@ -83,14 +85,14 @@ impl RefusedCalls {
     }
 }
 
-/// A request as people look at it: a query may hold secrets.
+/// Returns a truncated copy of a request for display. The query string is removed, because it may contain secrets.
 fn shortened(HttpRequest { method, path, host }: &HttpRequest) -> HttpRequest {
     let path = path.split(['?', '#']).next().unwrap_or_default();
     HttpRequest { method: short(method), path: short(path), host: short(host) }
 }
 
 fn short(text: &str) -> String {
-    text.chars().take(LONGEST).collect()
+    text.chars().take(MAX_TEXT_LENGTH).collect()
 }
 
 #[cfg(test)]
@@ -99,14 +101,14 @@ mod tests {
 
     use super::*;
 
-    fn note(refused: &mut RefusedCalls, client: [u8; 4], request: &str, now: Instant) {
+    fn note(refused: &mut DeniedRequests, client: [u8; 4], request: &str, now: Instant) {
         let ends = (client.into(), "10.244.0.2:80".parse().unwrap());
         refused.note(ends, Some(&request.parse().unwrap()), None, None, now);
     }
 
     #[test]
-    fn calls_of_a_kind_are_counted_together_and_queries_are_left_out() {
-        let (mut refused, start) = (RefusedCalls::default(), Instant::now());
+    fn similar_requests_are_counted_together_without_their_query_strings() {
+        let (mut refused, start) = (DeniedRequests::default(), Instant::now());
         for second in 1..4 {
             let request = format!("GET example.com/admin?token={second}");
             note(&mut refused, [10, 0, 0, 1], &request, start + Duration::from_secs(second));
@@ -117,26 +119,30 @@ mod tests {
         assert_eq!(admin.http.as_ref().unwrap().to_string(), "GET example.com/admin");
         assert_eq!([admin.first.as_secs(), admin.last.as_secs()], [1, 3]);
         let longest = rows.iter().map(|row| row.http.as_ref().unwrap().path.len()).max();
-        assert_eq!((rows.len(), longest), (2, Some(LONGEST)));
+        assert_eq!((rows.len(), longest), (2, Some(MAX_TEXT_LENGTH)));
     }
 
     #[test]
-    fn the_oldest_go_first_and_those_of_a_busy_client_before_others() {
-        let (mut refused, start) = (RefusedCalls::default(), Instant::now());
+    fn a_busy_client_evicts_its_own_oldest_entries_first() {
+        let (mut refused, start) = (DeniedRequests::default(), Instant::now());
         note(&mut refused, [10, 0, 0, 1], "GET /first", start);
-        for n in 0..2 * MOST {
+        for n in 0..2 * MAX_ENTRIES {
             let now = start + Duration::from_millis(1 + n as u64);
             note(&mut refused, [10, 0, 0, 2], &format!("GET /{n}"), now);
         }
         let rows = refused.since(start);
-        assert_eq!(rows.len(), MOST_OF_ONE + 1);
+        assert_eq!(rows.len(), MAX_ENTRIES_PER_CLIENT + 1);
         assert!(rows.iter().any(|row| row.client == IpAddr::from([10, 0, 0, 1])));
-        for n in 0..MOST {
+        for n in 0..MAX_ENTRIES {
             let [.., high, low] = n.to_be_bytes();
             let now = start + Duration::from_secs(60 + n as u64);
             note(&mut refused, [10, 1, high, low], "GET /", now);
         }
         let rows = refused.since(start);
-        assert!(rows.len() == MOST && rows.iter().all(|row| row.last.as_secs() >= 60), "{}", rows.len());
+        assert!(
+            rows.len() == MAX_ENTRIES && rows.iter().all(|row| row.last.as_secs() >= 60),
+            "{}",
+            rows.len()
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! The thread that answers proxies, and its questions to the event loop.
+//! The thread that answers proxies' authorization requests, and queries the event loop on a cache miss.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,36 +14,36 @@ use tartan_decide::{
 };
 use tartan_kernel::{ClientLookup, KernelError};
 use tartan_model::{AttachmentKey, Verdict};
-use tartan_objects::call::HttpRequest;
+use tartan_objects::http::HttpRequest;
 use tracing::debug;
 
-use crate::authorizer::cache::{Answers, Found};
-use crate::authorizer::refused::RefusedCalls;
+use crate::authorizer::cache::{Answers, Lookup};
+use crate::authorizer::refused::DeniedRequests;
 use crate::authorizer::{Authorizer, QuestionSink};
 use crate::metrics::Metrics;
 
-/// Answers proxies on a thread, which there is once a pod has one.
+/// An [`Authorizer`] with its own thread, which starts when the first pod has a proxy.
 pub struct AuthorizerThread {
-    judge: Arc<ProxyJudge>,
+    evaluator: Arc<Evaluator>,
     server: Mutex<Option<Arc<Server>>>,
 }
 
-/// Judges requests; shared by the thread and the event loop.
-struct ProxyJudge {
+/// Evaluates authorization requests. The server's thread and the event loop share it.
+struct Evaluator {
     ask: QuestionSink,
     metrics: Arc<Metrics>,
     state: Mutex<State>,
-    /// Opened when somebody seems to be this node.
+    /// Finds the real client of connections that seem to come from this node. It is opened on first use.
     clients: Mutex<Option<ClientLookup>>,
 }
 
 #[derive(Default)]
 struct State {
-    /// The pods that are answered, by their number at the server.
+    /// The served pods, by the number that identifies their listener in the server.
     pods: BTreeMap<u64, Pod>,
     last: u64,
     answers: Answers<(Request, Reply)>,
-    refused: RefusedCalls,
+    refused: DeniedRequests,
 }
 
 struct Pod {
@@ -51,22 +51,22 @@ struct Pod {
     has_asked: bool,
 }
 
-/// A request, or a TCP connection, that a proxy asks about.
+/// An HTTP request or a TCP connection that a proxy wants authorized.
 struct Request {
     question: ProxyQuestion,
     http: Option<HttpRequest>,
     since: Instant,
 }
 
-/// The server's end of it.
-struct SharedJudge(Arc<ProxyJudge>);
+/// The server's handle to the [`Evaluator`].
+struct SharedEvaluator(Arc<Evaluator>);
 
 impl AuthorizerThread {
-    /// Answers by what the event loop says.
+    /// Creates an authorizer that sends its queries to the event loop through `ask`.
     pub fn new(ask: QuestionSink, metrics: Arc<Metrics>) -> AuthorizerThread {
         let (state, clients) = (Mutex::default(), Mutex::default());
-        let judge = Arc::new(ProxyJudge { ask, metrics, state, clients });
-        AuthorizerThread { judge, server: Mutex::default() }
+        let evaluator = Arc::new(Evaluator { ask, metrics, state, clients });
+        AuthorizerThread { evaluator, server: Mutex::default() }
     }
 
     fn server(&self) -> io::Result<Arc<Server>> {
@@ -74,7 +74,7 @@ impl AuthorizerThread {
         if let Some(server) = server.as_ref() {
             return Ok(server.clone());
         }
-        let started = Arc::new(Server::start(Arc::new(SharedJudge(self.judge.clone())))?);
+        let started = Arc::new(Server::start(Arc::new(SharedEvaluator(self.evaluator.clone())))?);
         *server = Some(started.clone());
         Ok(started)
     }
@@ -84,56 +84,56 @@ impl Authorizer for AuthorizerThread {
     fn open(&self, pod: &AttachmentKey, listener: UnixListener) -> io::Result<()> {
         let server = self.server()?;
         let number = {
-            let mut state = self.judge.state();
+            let mut state = self.evaluator.state();
             state.last += 1;
             let number = state.last;
             state.pods.insert(number, Pod { key: pod.clone(), has_asked: false });
             number
         };
-        server.open(number, listener).inspect_err(|_| drop(self.judge.state().pods.remove(&number)))
+        server.open(number, listener).inspect_err(|_| drop(self.evaluator.state().pods.remove(&number)))
     }
 
     fn close(&self, pod: &AttachmentKey) {
         let closed: Vec<u64> = {
-            let mut state = self.judge.state();
+            let mut state = self.evaluator.state();
             state.answers.close(pod);
             state.pods.extract_if(.., |_, other| other.key == *pod).map(|(number, _)| number).collect()
         };
-        // The thread may need the state until it has closed everything.
+        // Release the state's lock first, because the server's thread may need it while it closes the connections.
         let server = lock(&self.server).clone();
         closed.iter().for_each(|number| server.iter().for_each(|server| server.close(*number)));
     }
 
     fn forget(&self, touched: &CacheInvalidation) {
-        self.judge.state().answers.forget(touched);
+        self.evaluator.state().answers.forget(touched);
     }
 
     fn has_asked(&self, pod: &AttachmentKey) -> bool {
-        self.judge.state().pods.values().any(|other| other.key == *pod && other.has_asked)
+        self.evaluator.state().pods.values().any(|other| other.key == *pod && other.has_asked)
     }
 
     fn refused(&self, start: Instant) -> Vec<RefusedRequest> {
-        self.judge.state().refused.since(start)
+        self.evaluator.state().refused.since(start)
     }
 }
 
-impl Judge for SharedJudge {
+impl Judge for SharedEvaluator {
     fn judge(&self, pod: u64, check: Check, reply: Reply) {
         let since = Instant::now();
         match self.0.request(pod, check, since) {
             Some(request) => self.0.look_up(request, reply),
-            // Its proxy is set up in a way in which nobody can say whose connection it is.
+            // The connection cannot be identified: an address is missing, or the pod is no longer served.
             None => self.0.finish(since, reply, Answer::Unavailable),
         }
     }
 }
 
-impl ProxyJudge {
+impl Evaluator {
     fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.state)
     }
 
-    /// The question behind a request; None if it does not name both ends.
+    /// Converts a proxy's message to a [`Request`]. Returns `None` if the pod is unknown or an address is missing.
     fn request(&self, pod: u64, check: Check, since: Instant) -> Option<Request> {
         let Check { client, server, principal, own_principal, forwarded, http } = check;
         let proxy = {
@@ -156,49 +156,49 @@ impl ProxyJudge {
         Some(Request { question, http, since })
     }
 
-    /// Answers a request by what is known about its connection, or once the event loop has said it.
+    /// Answers a request from the cache, or queries the event loop on a miss.
     fn look_up(self: &Arc<Self>, request: Request, reply: Reply) {
         let question = request.question.clone();
         let found = self.state().answers.find(&question, (request, reply));
         match found {
-            Found::Answer((request, reply), answer) => self.conclude(request, reply, &answer),
-            Found::Waits(None) => {}
-            Found::Waits(Some(number)) => self.ask(question, number),
-            Found::Surplus((request, reply)) => self.finish(request.since, reply, Answer::Unavailable),
+            Lookup::Answer((request, reply), answer) => self.conclude(request, reply, &answer),
+            Lookup::Waits(None) => {}
+            Lookup::Waits(Some(number)) => self.ask(question, number),
+            Lookup::Overloaded((request, reply)) => self.finish(request.since, reply, Answer::Unavailable),
         }
     }
 
-    /// Asks the event loop for all requests that wait for this.
+    /// Queries the event loop, and then answers all requests that wait for this query.
     fn ask(self: &Arc<Self>, question: ProxyQuestion, number: u64) {
-        let (judge, asked) = (self.clone(), question.clone());
-        let take_in = move |answer: ProxyAnswer| {
+        let (evaluator, asked) = (self.clone(), question.clone());
+        let on_answer = move |answer: ProxyAnswer| {
             let answer = Arc::new(answer);
-            let waiting = judge.state().answers.put(number, &asked, &answer);
+            let waiting = evaluator.state().answers.put(number, &asked, &answer);
             for (request, reply) in waiting {
-                let (judge, answer, port) = (judge.clone(), answer.clone(), asked.client_port);
-                // The event loop has other things to do.
+                let (evaluator, answer, port) = (evaluator.clone(), answer.clone(), asked.client_port);
+                // Continue on the server's thread, so that the event loop is not delayed.
                 reply.resume(move |reply| match &*answer {
                     ProxyAnswer::Rules { lifetime: AnswerLifetime::ThisConnection, .. }
                         if request.question.client_port != port =>
                     {
-                        judge.ask_alone(request, reply);
+                        evaluator.ask_uncached(request, reply);
                     }
-                    answer => judge.conclude(request, reply, answer),
+                    answer => evaluator.conclude(request, reply, answer),
                 });
             }
         };
-        if !(self.ask)(question.clone(), Box::new(take_in)) {
-            // The agent is stopping: without a reply the proxies get an error.
+        if !(self.ask)(question.clone(), Box::new(on_answer)) {
+            // The agent is stopping. Drop the waiting requests, so that the proxies get an error.
             let unknown = Arc::new(ProxyAnswer::Unknown);
             drop(self.state().answers.put(number, &question, &unknown));
         }
     }
 
-    /// Asks for one request, where the client's port makes a difference.
-    fn ask_alone(self: &Arc<Self>, request: Request, reply: Reply) {
-        let (judge, question) = (self.clone(), request.question.clone());
+    /// Queries the event loop for a single request, bypassing the cache, because the answer depends on the client port.
+    fn ask_uncached(self: &Arc<Self>, request: Request, reply: Reply) {
+        let (evaluator, question) = (self.clone(), request.question.clone());
         let conclude = move |answer: ProxyAnswer| {
-            reply.resume(move |reply| judge.conclude(request, reply, &answer));
+            reply.resume(move |reply| evaluator.conclude(request, reply, &answer));
         };
         // If the agent is stopping, the reply is dropped, which is an error for the proxy.
         let _ = (self.ask)(question, Box::new(conclude));
@@ -212,7 +212,8 @@ impl ProxyJudge {
                     let question = ProxyQuestion { client, is_original_client: true, ..request.question };
                     return self.look_up(Request { question, ..request }, reply);
                 }
-                // Anybody whose address was translated may have opened it, and called another port than the proxy says.
+                // The client is unknown. It could be any host whose address was translated, and it may have connected
+                // to a different port than the proxy reports.
                 Ok(None) => {
                     let ProxyQuestion { client, client_port, server, .. } = &request.question;
                     debug!(
@@ -244,7 +245,8 @@ impl ProxyJudge {
         self.finish(request.since, reply, answer);
     }
 
-    /// Where a connection was opened that seems to come from this node; None if the node does not know it.
+    /// Returns the original source address of a connection that seems to come from this node, or `None` if the kernel
+    /// does not know the connection.
     fn origin(&self, question: &ProxyQuestion) -> Result<Option<IpAddr>, KernelError> {
         let mut clients = lock(&self.clients);
         if clients.is_none() {
@@ -270,7 +272,7 @@ impl ProxyJudge {
     }
 }
 
-/// The rule that decides, as Envoy's access log shows it.
+/// Describes the deciding rule for Envoy's access log.
 fn rule_of(step: Option<&Step>) -> String {
     match step {
         Some(Step { policy, rule: Some(rule), .. }) => format!("{policy}, rule {rule}"),

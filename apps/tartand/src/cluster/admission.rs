@@ -1,6 +1,6 @@
-//! Checks networks and IPPools that were written without `tartan apply`, as in Kubernetes. An edit that `apply` would refuse
-//! does not take effect, and neither does one that would cause an outage, until a user confirms it. The last accepted version
-//! stays in force.
+//! Checks ClusterNetworks and IPPools that were written without `tartan apply`, as in Kubernetes. An edit does not take
+//! effect if `apply` would refuse it. An edit that would cause an outage takes effect only after a user confirms it.
+//! Meanwhile the last accepted version stays in force.
 
 use std::collections::BTreeMap;
 use std::task::Poll;
@@ -16,59 +16,55 @@ use crate::cluster::hold;
 use crate::installation::Installation;
 use crate::state::NodeState;
 
-/// A version of a ClusterNetwork that is valid by itself.
+/// A version of a ClusterNetwork that passed validation, without regard to the rest of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Revision {
-    /// The object's `metadata.generation` when this was written.
+    /// The object's `metadata.generation` at this version.
     pub generation: i64,
-    /// The network.
     pub network: ClusterNetwork,
 }
 
-/// A ClusterNetwork as the store has it.
+/// A ClusterNetwork as read from the store, before the agent has checked it against the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proposal {
-    /// Distinguishes the object from earlier ones of its name.
+    /// The object's UID, which distinguishes it from earlier objects with the same name.
     pub uid: String,
-    /// Counts the changes of its `spec`.
+    /// The object's `metadata.generation`, which increases with each change of its `spec`.
     pub generation: i64,
-    /// The network, or why it cannot be read.
+    /// The parsed network, or the parse error.
     pub written: Result<ClusterNetwork, String>,
     /// The last version that any agent has accepted.
     pub last_accepted: Option<Revision>,
-    /// Whether the object's status calls this generation accepted. `None` if no agent has published a verdict.
+    /// True if the object's status marks this generation as accepted. `None` if no agent has published a verdict.
     pub published: Option<bool>,
     /// True if a user has confirmed this generation although it causes an outage.
     pub is_confirmed: bool,
-    /// The values that earlier manifests have set, and that the current manifest omits.
+    /// The settings that earlier manifests set and that the current manifest omits.
     pub omitted: Settings,
 }
 
 /// The result of checking a [`Proposal`], to be published in the object's status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verdict {
-    /// The network's name.
     pub name: NetworkName,
-    /// The object's uid.
     pub uid: String,
-    /// The generation that was checked.
     pub generation: i64,
-    /// Why it is not accepted.
+    /// The reason for refusing this generation, or `None` if it is accepted.
     pub refusal: Option<Refusal>,
-    /// The version that is in force.
+    /// The version of the network that is in force.
     pub in_force: Option<Revision>,
-    /// True if the status says this already.
+    /// True if the object's status already contains this verdict.
     pub is_published: bool,
 }
 
-/// Why a version of a network is not accepted.
+/// The reason why a version of a network is not accepted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refusal {
-    /// It is not valid by itself.
-    NotUnderstood(String),
-    /// It does not fit the nodes or the other networks.
+    /// The version cannot be parsed or fails validation.
+    Invalid(String),
+    /// The version conflicts with the nodes or with other networks.
     Conflict(String),
-    /// It would cause an outage, and no user has confirmed it.
+    /// The version would cause an outage, and no user has confirmed it.
     Held(String),
 }
 
@@ -96,7 +92,7 @@ impl Admission {
         Admission { installation, networks: BTreeMap::new(), pools: BTreeMap::new() }
     }
 
-    /// Receives a network, or its deletion. It takes effect with the next [`Admission::review`].
+    /// Queues a new version of a network for the next [`Admission::review`]. A deletion takes effect at once.
     pub(super) fn propose(&mut self, name: NetworkName, proposal: Option<Proposal>, state: &mut NodeState) {
         let old = self.networks.remove(&name);
         let Some(proposal) = proposal else {
@@ -104,11 +100,12 @@ impl Admission {
             return;
         };
         let mut in_force = old.and_then(|old| {
-            // An object that was created again counts its generations from the start.
+            // The generations of a recreated object start again at 1.
             let is_same = old.proposal.uid == proposal.uid;
             old.in_force.map(|old| Revision { generation: if is_same { old.generation } else { 0 }, ..old })
         });
-        // Without a published verdict, the current generation was accepted only by an earlier release, which checks less.
+        // If no verdict is published for the current generation, only an earlier release has accepted it. Earlier
+        // releases check less, so the generation must be checked again.
         let is_checked = |it: &Revision| proposal.published.is_some() || it.generation < proposal.generation;
         let is_newer = |it: &&Revision| {
             in_force.as_ref().is_none_or(|old| old.generation < it.generation && is_checked(it))
@@ -120,7 +117,7 @@ impl Admission {
         self.networks.insert(name, Entry { proposal, in_force, is_checked: false, refusal: None });
     }
 
-    /// Receives an IPPool, or its deletion. It takes effect with the next [`Admission::review`].
+    /// Queues a new version of an IPPool for the next [`Admission::review`]. A deletion takes effect at once.
     pub(super) fn propose_pool(&mut self, name: Name, pool: Option<IpPool>, state: &mut NodeState) {
         if let Some(pool) = pool {
             self.pools.insert(name, (pool, None));
@@ -130,9 +127,10 @@ impl Admission {
         }
     }
 
-    /// Checks all that is new or was refused, and applies what passes. Returns the new verdicts. The World must have all nodes.
+    /// Checks all new or refused networks and IPPools, and applies those that pass. Returns the new verdicts. The agent
+    /// must already know all nodes.
     pub(super) fn review(&mut self, state: &mut NodeState) -> Vec<Verdict> {
-        // IPPools replace a network's own pools, so those that pods use must be known before the network is checked.
+        // IPPools replace a network's own pools, so the IPPools in use must be applied before the network is checked.
         self.review_pools(state, false);
         let mut verdicts = Vec::new();
         for (name, entry) in &mut self.networks {
@@ -152,7 +150,8 @@ impl Admission {
         verdicts
     }
 
-    /// Applies the IPPools that were in use before this agent started and, if `all`, the others that overlap no node's subnet.
+    /// Applies the IPPools that were in use before this agent started. If `all` is true, also applies the other IPPools
+    /// that overlap no node's subnet.
     fn review_pools(&mut self, state: &mut NodeState, all: bool) {
         self.pools.retain(|_, (pool, conflict)| {
             if state.world().local.in_sync() || !is_in_use(pool, state.world()) {
@@ -166,14 +165,15 @@ impl Admission {
         });
     }
 
-    /// Returns true if a version waits for facts that can change at any time, such as a node's password.
+    /// Returns true if a network's version is unchecked or awaits a user's confirmation. It is checked periodically,
+    /// because the result can change at any time, as when a node gets a password.
     pub(super) fn is_waiting(&self) -> bool {
         self.networks
             .values()
             .any(|entry| !entry.is_checked || matches!(entry.refusal, Some(Refusal::Held(_))))
     }
 
-    /// Returns the values of a network that no manifest names any more.
+    /// Returns the settings of a network that earlier manifests set and that the current manifest omits.
     pub(crate) fn omitted(&self, name: &str) -> Option<&Settings> {
         self.networks
             .iter()
@@ -181,7 +181,7 @@ impl Admission {
             .map(|(_, entry)| &entry.proposal.omitted)
     }
 
-    /// Returns the networks whose current version is not accepted, and whether an earlier one is in force.
+    /// Returns the networks whose current version is refused. The flag is true if an earlier version is in force.
     pub(crate) fn refused(&self) -> impl Iterator<Item = (&NetworkName, &Refusal, bool)> {
         let entries = self.networks.iter();
         entries.filter_map(|(name, entry)| Some((name, entry.refusal.as_ref()?, entry.in_force.is_some())))
@@ -192,7 +192,6 @@ impl Admission {
         self.pools.iter().filter_map(|(name, (_, conflict))| Some((name, conflict.as_ref()?)))
     }
 
-    /// Returns the version of a network that is in force.
     pub(crate) fn in_force(&self, name: &str) -> Option<&ClusterNetwork> {
         let (_, entry) = self.networks.iter().find(|(known, _)| known.as_str() == name)?;
         entry.in_force.as_ref().map(|revision| &revision.network)
@@ -200,12 +199,13 @@ impl Admission {
 }
 
 impl Entry {
-    /// Applies the written network, or returns why it must not be. Returns `Pending` while the agent knows too little.
+    /// Applies the proposed network, or returns the reason for refusing it. Returns `Pending` if the agent cannot
+    /// decide until its initial sync is complete.
     fn check(&mut self, state: &mut NodeState, installation: &Installation) -> Poll<Option<Refusal>> {
         let Proposal { written, generation, is_confirmed, .. } = &self.proposal;
         let written = match written {
             Ok(written) => written,
-            Err(reason) => return Poll::Ready(Some(Refusal::NotUnderstood(reason.clone()))),
+            Err(reason) => return Poll::Ready(Some(Refusal::Invalid(reason.clone()))),
         };
         if self.in_force.as_ref().is_none_or(|in_force| in_force.network != *written) {
             let (world, resolved) = (state.world(), Vec::from_iter(written.resolve()));
@@ -217,7 +217,7 @@ impl Entry {
                 && !is_confirmed
                 && hold::is_risky(&old, new)
             {
-                // If one agent accepts a version, all others follow. So an agent that is still starting must not decide.
+                // If one agent accepts a version, all others follow. So an agent must not decide while it is starting.
                 if !world.local.in_sync() || world.local.node().is_none() {
                     return Poll::Pending;
                 }
@@ -251,14 +251,13 @@ impl Entry {
 }
 
 impl Refusal {
-    /// Returns the reason in words.
     pub fn reason(&self) -> &str {
-        let (Refusal::NotUnderstood(reason) | Refusal::Conflict(reason) | Refusal::Held(reason)) = self;
+        let (Refusal::Invalid(reason) | Refusal::Conflict(reason) | Refusal::Held(reason)) = self;
         reason
     }
 }
 
-/// Returns true if nodes have blocks of the pool, and this node could serve it.
+/// Returns true if some node owns a block of the pool, and the pool overlaps none of this node's uplink subnets.
 fn is_in_use(pool: &IpPool, world: &World) -> bool {
     let Some(range) = pool.spec.pool().map(|pool| pool.cidr()) else { return false };
     let mut own = world.local.uplink().into_iter().flat_map(|uplink| &uplink.addresses);
@@ -267,7 +266,7 @@ fn is_in_use(pool: &IpPool, world: &World) -> bool {
 }
 
 fn apply(object: Object, state: &mut NodeState) {
-    // The object was resolved when it was read.
+    // The conversion cannot fail, because the object was validated when it was read.
     if let Ok(update) = Update::from_object(object) {
         state.apply(update);
     }

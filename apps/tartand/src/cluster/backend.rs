@@ -1,7 +1,8 @@
-//! The boundary to whatever holds the cluster's state: typed events in, typed commands out.
+//! The interface between the agent and the store of the cluster's state. The agent sends commands and receives events.
 //!
-//! A command is carried out some time soon, and what comes of it arrives as events. Objects are read and written on the
-//! thread that was asked, which waits for the outcome anyway: an outage must not queue them behind the agent's commands.
+//! Commands run asynchronously, and their results arrive as events. Requests to read or write objects run on the
+//! caller's thread, which waits for the result anyway. During an outage they must not queue up behind the agent's
+//! commands.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -12,7 +13,7 @@ use crate::cluster::{Proposal, Verdict};
 use serde::{Deserialize, Serialize};
 use tartan_api::mesh::MeshStatus;
 use tartan_api::rpc::Failure;
-use tartan_api::verb::{Action, ConditionRow, Left, LeftBlock};
+use tartan_api::verb::{Action, ConditionRow, LeaveResult, ReleasedBlock};
 use tartan_decide::{Claim, Loan, Update};
 use tartan_model::{AttachmentKey, Cidr, Name, NetworkName, Node, NodeId, ProtocolNumber};
 use tartan_objects::calico::IpPool;
@@ -22,122 +23,116 @@ use thiserror::Error;
 
 pub use tartan_gossip::Note as ClusterNote;
 
-/// What a backend reports.
+/// An event that a backend reports to the agent.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "almost all are updates")]
 pub enum ClusterEvent {
-    /// Something in the cluster has changed.
+    /// A change of the cluster's state.
     Update(Update),
-    /// A network that nothing has checked against the cluster yet, or its deletion.
+    /// A network that has not been checked against the cluster yet, or `None` if it was deleted.
     ProposedNetwork(NetworkName, Option<Proposal>),
-    /// An IPPool that nothing has checked against the cluster yet, or its deletion.
+    /// An IPPool that has not been checked against the cluster yet, or `None` if it was deleted.
     ProposedPool(Name, Option<IpPool>),
-    /// What other networks have left in Kubernetes.
     Findings(KubeFindings),
-    /// Why the kubelet reports that its container runtime has no network, if it does.
+    /// The kubelet's error message that its container runtime has no network, or `None` if there is no such error.
     RuntimeError(Option<String>),
-    /// Everything was reported: what is not known does not exist.
+    /// The initial sync is complete: any object that has not been reported does not exist.
     Synced,
-    /// Objects that cannot be read, and why; all of them.
+    /// The complete list of objects that cannot be parsed, as one error message each.
     Unreadable(Vec<String>),
-    /// The cluster's state can be reached again.
+    /// The store is reachable again.
     Available,
-    /// It cannot, and why.
+    /// The store is unreachable, for the given reason.
     Unavailable(String),
-    /// What the cluster has lost and is known from memory only, in words; None once nothing is.
-    Remembered(Option<String>),
-    /// The cluster has lost something that this node had published.
+    /// A summary of the entries that the store has lost and the agent keeps in memory. `None` if none are missing.
+    LostEntries(Option<String>),
+    /// The store has lost an entry that this node had published.
     Lost(OwnEntry),
-    /// A claim was answered, whatever the answer.
+    /// The claim of an address block has finished, successfully or not.
     ClaimAnswered(Claim),
-    /// A command can never succeed, and why.
+    /// A command has failed permanently, for the given reason.
     Rejected(String),
-    /// Another node holds this node's name now.
+    /// Another node has taken this node's name.
     NameLost(String),
-    /// This node joins another mesh once its agent starts again.
-    Moved,
-    /// Somebody waits until this node's kernel has everything that was reported before this.
+    /// This node will join another mesh when its agent restarts.
+    MeshChanged,
+    /// A client waits until this node's kernel reflects all events reported before this one.
     Barrier(BarrierId),
-    /// What people should know of the cluster; all that there is now.
+    /// The complete current list of messages for the user about the cluster.
     Notes(Vec<ClusterNote>),
-    /// Another node asks for an address of this node's blocks, for a pod that moves there. Answered by
-    /// [`ClusterCommand::Lend`] with the same number.
-    LoanAsked(u64, Loan),
-    /// This node does not get an address of another node's block now.
+    /// Another node requests an address from this node's blocks, for a pod that moves to that node. The agent replies
+    /// with [`ClusterCommand::Lend`] and the same request number.
+    LoanRequested(u64, Loan),
+    /// This node's request for an address from another node's block was refused for now.
     LoanRefused(Loan),
-    /// This node is out of the cluster, with the blocks that are free again; or why it is not.
-    Left(Result<Vec<LeftBlock>, String>),
+    /// The result of [`ClusterCommand::Leave`]: the released blocks, or the reason for the failure.
+    Left(Result<Vec<ReleasedBlock>, String>),
 }
 
-/// Leftovers of other networks in Kubernetes, which the agent works around.
+/// Leftovers of other network plugins in Kubernetes, which the agent works around.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KubeFindings {
-    /// Objects that cannot be read and that no network uses, each with the reason.
+    /// Error messages for objects that cannot be parsed and that no network uses.
     pub unused_objects: Vec<String>,
-    /// The APIService of Calico's API server, if that is down.
+    /// The name of the APIService of Calico's API server, if that server is down.
     pub unavailable_api: Option<String>,
 }
 
-/// Something that this node publishes.
+/// A store entry that this node publishes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OwnEntry {
-    /// The node itself.
     Node,
-    /// An interface of a pod.
     Endpoint(AttachmentKey),
 }
 
-/// What the agent wants of the cluster.
+/// A command from the agent to the backend.
 #[derive(Debug, Clone)]
 pub enum ClusterCommand {
-    /// Publish this node.
     PublishNode(Node),
-    /// Publish an interface of a pod.
     PublishEndpoint(AttachmentKey, PublishedEndpoint),
-    /// Withdraw what was published of an interface.
+    /// Delete the published entry of a pod's interface.
     WithdrawEndpoint(AttachmentKey),
-    /// Claim an address block.
     ClaimBlock(Claim),
-    /// Give an address block back.
     ReleaseBlock(NetworkName, Cidr),
-    /// Answer a barrier.
+    /// Reply to a [`ClusterEvent::Barrier`].
     Acknowledge(BarrierId, BarrierAck),
-    /// Ask the owner of a block for one of its addresses. The cluster gives it back when its pod is gone.
+    /// Request an address from the node that owns its block. The backend returns the address when its pod is gone.
     Borrow(Loan),
-    /// Lend an address, or refuse that.
+    /// Reply to the [`ClusterEvent::LoanRequested`] with this number: true to lend the address, false to refuse.
     Lend(u64, bool),
-    /// Take this node out, before anything that waits. Nothing is written after it, unless it fails.
+    /// Remove this node from the cluster, ahead of queued commands. After success, the backend writes nothing more.
     Leave(LeaveDecision),
 }
 
-/// Names a barrier, as its backend wrote it.
+/// The ID that the backend gave to a barrier. A barrier is a request, as from `tartan apply --wait`, that every node
+/// confirm that its kernel is up to date.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BarrierId(pub String);
 
-/// A node's answer to a barrier: why its kernel has not everything, or nothing.
+/// A node's reply to a barrier.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BarrierAck {
-    /// The reasons, as far as they are few.
+    /// The reasons why the node's kernel is not up to date, truncated to a few. Empty if it is up to date.
     pub reasons: Vec<String>,
 }
 
-/// Settles the race between a cluster that takes a node out and an agent that gives up waiting: whoever decides first wins.
+/// Resolves the race between the backend, which removes the node, and the agent, which times out waiting for that. The
+/// first to call [`LeaveDecision::decide`] wins.
 #[derive(Debug, Clone, Default)]
 pub struct LeaveDecision(Arc<AtomicBool>);
 
 impl LeaveDecision {
-    /// Decides; returns whether this came first.
+    /// Returns true for the first caller only.
     pub fn decide(&self) -> bool {
         !self.0.swap(true, Ordering::SeqCst)
     }
 
-    /// Whether it is decided.
     pub fn is_decided(&self) -> bool {
         self.0.load(Ordering::SeqCst)
     }
 }
 
-/// The nodes whose agents live.
+/// The nodes whose agents are running.
 #[derive(Debug, Clone, Default)]
 pub struct Members(pub BTreeSet<NodeId>);
 
@@ -147,45 +142,43 @@ impl Members {
     }
 }
 
-/// Another live machine has this node's id.
+/// The error that another running machine has this node's ID.
 #[derive(Debug, Error)]
 #[error(
     "node {id} is running on another machine, and this machine is a clone of it: restart the agent to \
      register as a new node"
 )]
 pub struct IdentityTaken {
-    /// The id.
     pub id: NodeId,
 }
 
-/// The health of this node in short.
+/// A summary of this node's health.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeHealth {
-    /// Pods can be added.
+    /// True if the node can add pods.
     pub admits_pods: bool,
-    /// Why the node is not healthy, without problems of its connection to the cluster's state.
+    /// The reasons why the node is unhealthy, excluding problems with its connection to the store.
     pub reasons: Vec<ConditionRow>,
 }
 
-/// What an agent remembers of a node whose agent may be dead.
+/// This agent's in-memory data about a node whose agent may be dead.
 #[derive(Debug, Clone, Default)]
 pub struct KnownNode {
-    /// The node, if it is known.
+    /// The node's entry, if this agent has seen it.
     pub node: Option<Node>,
-    /// The blocks that it owns.
-    pub blocks: Vec<LeftBlock>,
+    /// The address blocks that the node owns.
+    pub blocks: Vec<ReleasedBlock>,
 }
 
-/// The nodes that a name or an id stands for.
+/// The nodes that match a name or an ID.
 #[derive(Debug, Clone, Default)]
 pub struct KnownNodes {
-    /// By their ids.
     pub nodes: std::collections::BTreeMap<NodeId, KnownNode>,
-    /// How long ago the cluster was found to have lost something, as long as something of it is missing.
+    /// The time since the agent detected data loss in the store. `None` if no entries are missing.
     pub lost: Option<std::time::Duration>,
 }
 
-/// The nodes that did not confirm that their kernels have every object.
+/// The nodes that did not confirm that their kernels are up to date.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Unconfirmed {
     /// Nodes with a running agent, each as `NAME: REASON`.
@@ -194,85 +187,84 @@ pub struct Unconfirmed {
     pub absent: Vec<NodeId>,
 }
 
-/// Where connections to a port of a Service arrive.
+/// The destinations of connections to one port of a Service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceTargets {
-    /// The Service, as `shop/web`.
+    /// The Service's namespace and name, such as `shop/web`.
     pub service: String,
     /// The endpoints that are ready.
     pub endpoints: BTreeSet<SocketAddr>,
 }
 
-/// Why a node is not taken out from here.
+/// The reason why [`ClusterBackend::remove_node`] did not remove a node.
 #[derive(Debug)]
-pub enum Removal {
-    /// It is this one.
-    This,
-    /// It may not be.
+pub enum RemoveNodeError {
+    /// The node is the local node, which must leave the cluster instead.
+    LocalNode,
+    /// The removal was refused or has failed.
     Refused(Failure),
 }
 
-/// Where a backend reports; the call returns false if the agent has ended.
+/// The callback through which a backend reports events to the agent.
 #[derive(Clone)]
 pub struct EventSink(Arc<dyn Fn(ClusterEvent) -> bool + Send + Sync>);
 
 impl EventSink {
-    /// A sink that hands each event to a function.
     pub fn new(put: impl Fn(ClusterEvent) -> bool + Send + Sync + 'static) -> EventSink {
         EventSink(Arc::new(put))
     }
 
-    /// Reports an event.
+    /// Reports an event. Returns false if the agent has stopped.
     pub fn put(&self, event: ClusterEvent) -> bool {
         (self.0)(event)
     }
 }
 
-/// The cluster's shared state.
+/// A store for the state that the nodes share: SQLite, etcd, the Kubernetes API or a gossip mesh.
 pub trait ClusterBackend: Send + Sync {
-    /// Its name, as in `store.kind` of `tartan status`.
+    /// Returns the backend's name, as shown in `store.kind` of `tartan status`.
     fn kind(&self) -> &'static str;
 
-    /// Whether the cluster reports all Pods of this node, and none of other nodes.
+    /// Returns true if the backend reports all Pods of this node, and no Pods of other nodes.
     fn reports_own_pods(&self) -> bool {
         false
     }
 
-    /// Whether a pod can move to another node with its address. Only then are there loans.
+    /// Returns true if the backend supports address loans, which let a pod move to another node with its address.
     fn lends_addresses(&self) -> bool {
         false
     }
 
-    /// The mesh, if the nodes share their state without a store.
+    /// Returns the mesh, if the nodes share their state by gossip instead of through a store.
     fn mesh(&self) -> Option<&dyn MeshControl> {
         None
     }
 
-    /// Has a command carried out.
+    /// Queues a command. Its result arrives as events.
     fn send(&self, command: ClusterCommand);
 
-    /// The nodes whose agents live; None if the cluster's state cannot be reached.
+    /// Returns the nodes whose agents are running, or `None` if the store is unreachable.
     fn members(&self) -> Option<Members>;
 
-    /// Whether the cluster's state can be reached now. Much cheaper than [`ClusterBackend::members`].
+    /// Returns true if the store is reachable. Much cheaper than [`ClusterBackend::members`].
     fn is_reachable(&self) -> bool;
 
-    /// The id of the cluster, which tells it from all others. A cluster that has none yet, or has lost it, takes `known`.
+    /// Returns the cluster's unique ID. If the cluster has no ID yet or has lost it, `known` becomes its ID.
     ///
     /// # Errors
-    /// When the cluster's state cannot be reached.
+    /// Fails if the store is unreachable.
     fn cluster_id(&self, known: &str) -> Result<String, Failure>;
 
-    /// The objects of a kind, or the one of this name.
+    /// Returns all objects of a kind, or only the object named `name`.
     ///
     /// # Errors
-    /// When there is none of the name, or the cluster's state cannot be reached.
+    /// Fails if no object has that name, or if the store is unreachable.
     fn get(&self, kind: ObjectKind, name: Option<&str>) -> Result<Vec<Object>, Failure>;
 
-    /// Where connections to an address and port arrive if they are a Service's; None if there is no such Service.
+    /// Returns the endpoints behind a Service's address and port, or `None` if no Service has the address.
     ///
     /// # Errors
-    /// When the Service has no such port, or the cluster's state cannot be reached.
+    /// Fails if the Service has no such port, or if the store is unreachable.
     fn service_at(
         &self,
         _address: IpAddr,
@@ -282,103 +274,99 @@ pub trait ClusterBackend: Send + Sync {
         Ok(None)
     }
 
-    /// Writes an object.
-    ///
-    /// # Errors
-    /// When it cannot be written.
+    /// Creates or replaces an object.
     fn put(&self, object: &Object) -> Result<Action, Failure>;
 
-    /// Deletes an object; `is_remembered` tells whether agents still know one that the cluster has lost.
+    /// Deletes an object. `is_remembered` returns true if the store has lost the object but agents still have it.
     ///
     /// # Errors
-    /// When there is none, or the cluster's state cannot be reached.
+    /// Fails if the object does not exist, or if the store is unreachable.
     fn delete(&self, kind: ObjectKind, name: &str, is_remembered: &dyn Fn() -> bool) -> Result<(), Failure>;
 
-    /// Waits until every live agent has everything that is there now in its kernel, and returns the nodes that did not confirm.
+    /// Waits until every running agent's kernel reflects the store. Returns the nodes that did not confirm this.
     ///
     /// # Errors
-    /// When the cluster's state cannot be reached.
+    /// Fails if the store is unreachable.
     fn wait_for_all(&self) -> Result<Unconfirmed, Failure>;
 
-    /// Takes a node out of the cluster whose agent is dead, by its name or id.
+    /// Removes a node whose agent is dead from the cluster. `node` is its name or ID.
     ///
     /// # Errors
-    /// When it is this one, is alive, or is not there.
-    fn remove_node(&self, node: &str, known: KnownNodes) -> Result<Left, Removal>;
+    /// Fails if the node is the local node, is still running, or does not exist.
+    fn remove_node(&self, node: &str, known: KnownNodes) -> Result<LeaveResult, RemoveNodeError>;
 
-    /// Where the cluster's state is, each as `HOST:PORT`; none if it is on this machine. Nodes keep the way there open.
+    /// Returns the store's servers, each as `HOST:PORT`. The list is empty if the store is local. Host policies always
+    /// allow traffic to these servers.
     fn servers(&self) -> Vec<String> {
         Vec::new()
     }
 
-    /// Whether the node had its name when the agent started, and its id for itself.
+    /// Returns true if the store confirmed at the agent's start that no other node uses this node's name or ID.
     fn is_registered(&self) -> bool {
         true
     }
 
-    /// Whether [`ClusterBackend::show_health`] does anything.
-    fn shows_health(&self) -> bool {
+    /// Returns true if the backend implements [`ClusterBackend::publish_health`].
+    fn publishes_health(&self) -> bool {
         false
     }
 
     /// Publishes the node's health in the cluster.
-    fn show_health(&self, _health: NodeHealth) {}
+    fn publish_health(&self, _health: NodeHealth) {}
 
     /// Publishes the verdict on a [`ClusterEvent::ProposedNetwork`].
-    fn show_verdict(&self, _verdict: Verdict) {}
+    fn publish_verdict(&self, _verdict: Verdict) {}
 
-    /// Writes nothing more, and gives the node's name back.
+    /// Stops writing to the store, and releases the node's name.
     fn stop(&self) {}
 }
 
-/// A mesh, for people.
+/// The operations on a gossip mesh that user commands and metrics need.
 pub trait MeshControl {
-    /// The port of gossip, for UDP and TCP.
+    /// Returns the gossip port, which is the same for UDP and TCP.
     fn port(&self) -> tartan_model::Port;
 
-    /// Who is in it.
+    /// Returns the mesh's members and their states.
     ///
     /// # Errors
-    /// When this node is in none yet.
+    /// Fails if this node has not joined a mesh yet.
     fn status(&self) -> Result<MeshStatus, Failure>;
 
-    /// Has this node know other nodes of its mesh, and waits until one of them is in the same. `leave_mine` gives up this node's
-    /// own mesh if they are in another one: the agent starts again then.
+    /// Adds other nodes as contacts, and waits until this node is in the same mesh as one of them. If they are in
+    /// another mesh and `leave_mine` is true, this node leaves its own mesh and the agent restarts.
     ///
     /// # Errors
-    /// When none of them answers, or they are in another mesh.
+    /// Fails if no contact replies, or if the contacts are in another mesh and `leave_mine` is false.
     fn connect(&self, contacts: Vec<String>, leave_mine: bool) -> Result<(), Failure>;
 
-    /// Forgets a node, whose address blocks others can have then.
+    /// Removes a node from the mesh, so that other nodes can claim its address blocks.
     ///
     /// # Errors
-    /// When there is no such node, or it lives and `force` is false.
-    fn forget(&self, node: &str, force: bool) -> Result<Left, Failure>;
+    /// Fails if the node does not exist, or if it is running and `force` is false.
+    fn forget(&self, node: &str, force: bool) -> Result<LeaveResult, Failure>;
 
-    /// What was counted since the agent has started.
+    /// Returns the traffic counters since the agent started.
     fn counters(&self) -> MeshCounters;
 }
 
-/// What went through a mesh's sockets.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MeshCounters {
-    /// Messages that this node sent, and their bytes.
+    /// The number of messages and of bytes sent.
     pub sent: (u64, u64),
-    /// Messages that came in, and their bytes.
+    /// The number of messages and of bytes received.
     pub received: (u64, u64),
-    /// What was dropped, by reason.
     pub dropped: MeshDrops,
 }
 
-/// Messages that were dropped, by reason.
+/// Counters of dropped gossip messages, by reason.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MeshDrops {
-    /// Sealed by another password, or forged.
+    /// The message was encrypted with another password, or was forged.
     pub sealed: u64,
-    /// Nothing that this release understands.
+    /// This release cannot parse the message.
     pub malformed: u64,
-    /// More than a node may send or have.
+    /// The message exceeded a limit on what a node may send or store.
     pub limit: u64,
-    /// Too many strangers at a time.
+    /// Too many unknown nodes were connecting at the same time.
     pub flood: u64,
 }

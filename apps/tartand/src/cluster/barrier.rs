@@ -1,22 +1,22 @@
-//! Barriers: somebody waits until every node's kernel has everything (`tartan apply --wait`).
+//! Barriers, with which a client such as `tartan apply --wait` waits until every node's kernel is up to date.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use crate::cluster::{BarrierAck, BarrierId};
 
-/// How long this node tries to get there before it says why not.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// How many reasons an answer has at most: it has to fit into an entry of the store.
+/// Maximum time to wait for the kernel to be up to date. After that, the node replies with the reasons why it is not.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of reasons in a reply, which must fit into one store entry.
 const MAX_REASONS: usize = 10;
 
-/// The barriers that wait for this node, each with how long at most.
+/// The unanswered requests to confirm that this node's kernel is up to date, each with its deadline.
 #[derive(Default)]
 pub(super) struct Barriers(BTreeMap<BarrierId, Instant>);
 
 impl Barriers {
     pub(super) fn add(&mut self, barrier: BarrierId, now: Instant) {
-        self.0.insert(barrier, now + PATIENCE);
+        self.0.insert(barrier, now + BARRIER_TIMEOUT);
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -27,7 +27,7 @@ impl Barriers {
         self.0.values().min().copied()
     }
 
-    /// Removes and returns those to be answered now.
+    /// Takes the `apply --wait` requests to answer now: all if `is_done`, and otherwise the overdue ones.
     pub(super) fn take_due(&mut self, is_done: bool, now: Instant) -> Vec<BarrierId> {
         let due: Vec<BarrierId> =
             self.0.iter().filter(|(_, until)| is_done || now >= **until).map(|(id, _)| id.clone()).collect();
@@ -36,7 +36,7 @@ impl Barriers {
     }
 }
 
-/// The answer with these reasons, as far as they fit.
+/// Builds a reply with the first [`MAX_REASONS`] reasons, and a count of the rest.
 pub(super) fn ack(mut reasons: Vec<String>) -> BarrierAck {
     if let Some(more @ 1..) = reasons.len().checked_sub(MAX_REASONS) {
         reasons.truncate(MAX_REASONS);

@@ -1,4 +1,4 @@
-//! Entries of the cluster's state: the texts that backends keep, and the updates that they stand for.
+//! Converts between the store's JSON entries and updates of the agent's model of the cluster.
 
 use serde::{Deserialize, Serialize};
 use tartan_api::rpc::{Failure, FailureCode};
@@ -11,18 +11,18 @@ use thiserror::Error;
 
 use crate::reply::failure;
 
-/// An entry that cannot be understood.
 #[derive(Debug, Error)]
 #[error("store entry {key} is invalid or unsupported: {reason}")]
-pub(super) struct Misunderstood {
+pub(super) struct InvalidEntry {
     key: String,
     reason: String,
 }
 
-/// The update that an entry with this value, or its absence, stands for; None if it stands for none.
-pub(super) fn update(key: EntryKey, value: Option<&[u8]>) -> Result<Option<Update>, Misunderstood> {
+/// Converts a store entry into an update. `value` is `None` if the entry was deleted. Returns `None` for a deletion
+/// marker, which needs no update.
+pub(super) fn update(key: EntryKey, value: Option<&[u8]>) -> Result<Option<Update>, InvalidEntry> {
     let text = key.to_string();
-    let wrong = |reason: String| Misunderstood { key: text.clone(), reason };
+    let wrong = |reason: String| InvalidEntry { key: text.clone(), reason };
     Ok(Some(match key {
         EntryKey::Object(key) => object_update(key, value).map_err(wrong)?,
         EntryKey::EgressToNode(network) => Update::EgressToNode(network, read(value).map_err(wrong)?),
@@ -59,12 +59,12 @@ fn read<T: for<'de> Deserialize<'de>>(value: Option<&[u8]>) -> Result<Option<T>,
     value.map(|value| serde_json::from_slice(value).map_err(|error| error.to_string())).transpose()
 }
 
-/// Our own types become JSON without fail: their keys are texts.
+/// Serializes a value as JSON. This cannot fail for Tartan's types, because all their map keys are strings.
 pub(super) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     serde_json::to_vec(value).unwrap_or_default()
 }
 
-/// Says that there is no such object.
+/// Returns the error for an object that does not exist.
 pub(super) fn not_found(kind: ObjectKind, name: &str) -> Failure {
     let message = match kind {
         // `tartan get` also lists pods and nodes that have no object.

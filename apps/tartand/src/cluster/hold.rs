@@ -13,7 +13,7 @@ pub(super) fn is_risky(old: &Network, new: &Network) -> bool {
         != (new.attachment, new.vxlan, new.encryption, &new.paths, &new.pools, new.fabric, new.is_segment())
 }
 
-/// Returns why the change from `old` to `new` is held, or `None` if it is safe. The World must be in sync.
+/// Returns why the change from `old` to `new` needs confirmation, or `None` if it is safe. Call after the initial sync.
 pub(super) fn reason(
     world: &World,
     installation: &Installation,
@@ -22,7 +22,7 @@ pub(super) fn reason(
 ) -> Option<String> {
     let mut after = Box::new(world.clone());
     after.apply(Update::Network(new.name.clone(), Some(new.clone()))).ok()?;
-    // Only the published state counts, so that all agents decide alike.
+    // Use only the state that nodes have published, so that all agents reach the same decision.
     let facts = |node: &NodeId| {
         let peer = world.peers.get(node);
         let has_password = match peer {
@@ -37,7 +37,7 @@ pub(super) fn reason(
         NetworkChange { before: world, after: &after, facts, sleeve_port: installation.sleeve_port() }
             .lasting_outages()
     };
-    // One agent that accepts a change decides for all. So passwords count also on a node that reaches no peer itself.
+    // If one agent accepts a change, all others follow. So check the passwords of unreachable peers too.
     let is_password = |outage: &ConditionRow| outage.code == "NoPassword";
     let passwords =
         outages(&|node| NodeFacts { is_reached: true, ..facts(node) }).into_iter().filter(is_password);
@@ -48,14 +48,14 @@ pub(super) fn reason(
         .then(|| format!("the change {}{}", outages.join(". It "), missing_protections(old, new)))
 }
 
-/// Describes the outage of nodes that still run flannel, if the tunnel's settings change while they are in use.
+/// Returns a description of the outage if the VXLAN settings change while some nodes still run flannel.
 fn flannel_outage(world: &World, old: &Network, new: &Network) -> Option<String> {
     let nodes = Names::of(world.peers.iter().filter(|peer| peer.runs_flannel()).map(|peer| &peer.name));
     (old.vxlan != new.vxlan && nodes.count() > 0)
         .then(|| format!("would cut traffic to nodes that still run flannel ({nodes}), unless flannel has the same spec.vxlan"))
 }
 
-/// Continues a message with the protections that the new version adds.
+/// Returns a message suffix that lists the security features that the new version enables and the old one lacks.
 fn missing_protections(old: &Network, new: &Network) -> String {
     let protections = [
         (new.encryption > old.encryption && new.encryption == Encryption::Required, "required encryption"),

@@ -1,9 +1,9 @@
-//! Leaving the cluster: first the pods' interfaces go, then what the cluster has of this node, then its kernel rows.
+//! Leaves the cluster in three stages: removes the pods' interfaces, the node's store entries, and its kernel state.
 
 use std::time::{Duration, Instant};
 
 use tartan_api::rpc::{Failure, FailureCode, Leave};
-use tartan_api::verb::{Left, LeftBlock};
+use tartan_api::verb::{LeaveResult, ReleasedBlock};
 use tartan_decide::Update;
 use tartan_model::PodName;
 use tracing::{info, warn};
@@ -14,25 +14,23 @@ use crate::monitor::pod_names;
 use crate::reply::{Reply, failure};
 use crate::state::NodeState;
 
-/// How long the pods' interfaces may take to go.
-const PATIENCE: Duration = Duration::from_secs(15);
-/// How long the cluster may take then: whoever asked still waits.
-const CLUSTER_PATIENCE: Duration = Duration::from_secs(8);
-/// How many reasons are told at most.
+/// Maximum time for removing the pods' interfaces.
+const DETACH_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum time for removing the node from the store. It is short because the client is still waiting for a reply.
+const STORE_TIMEOUT: Duration = Duration::from_secs(8);
+/// Maximum number of reasons in an error message.
 const MAX_REASONS: usize = 10;
 
-/// This node is asked to leave.
+/// A client's request that this node leave the cluster.
 pub struct LeaveRequest {
-    /// How.
     pub leave: Leave,
-    /// Where the outcome goes.
-    pub reply: Reply<Left>,
+    pub reply: Reply<LeaveResult>,
 }
 
-/// A node on its way out. Until that is over nothing is claimed, published or added.
+/// The progress of leaving the cluster. Meanwhile the node claims no blocks, publishes nothing and adds no pods.
 pub(super) struct LeaveProcess {
     without_cluster: bool,
-    reply: Reply<Left>,
+    reply: Reply<LeaveResult>,
     pods: Vec<PodName>,
     stage: Stage,
     until: Instant,
@@ -41,10 +39,10 @@ pub(super) struct LeaveProcess {
 enum Stage {
     /// The pods' interfaces are being removed.
     Detaching,
-    /// The cluster was asked to take this node out.
-    Asked(LeaveDecision),
-    /// It has, or this node goes without; the kernel is being cleared.
-    Clearing { blocks: Vec<LeftBlock>, error: Option<String> },
+    /// The backend is removing this node from the store.
+    Deregistering(LeaveDecision),
+    /// The kernel state is being removed. `error` is set if the node leaves although the store could not be updated.
+    Clearing { blocks: Vec<ReleasedBlock>, error: Option<String> },
 }
 
 impl LeaveProcess {
@@ -54,7 +52,7 @@ impl LeaveProcess {
 }
 
 impl ClusterSync {
-    /// Begins to leave, unless that is refused; returns whether the pods' interfaces have to go now.
+    /// Starts leaving the cluster, or replies with a refusal. Returns true if the pods' interfaces must now be removed.
     pub(crate) fn begin_leave(&mut self, request: LeaveRequest, state: &NodeState, now: Instant) -> bool {
         let LeaveRequest { leave, reply } = request;
         let mut pods: Vec<PodName> =
@@ -66,7 +64,7 @@ impl ClusterSync {
             return false;
         }
         info!("leaving the cluster");
-        let (stage, until) = (Stage::Detaching, now + PATIENCE);
+        let (stage, until) = (Stage::Detaching, now + DETACH_TIMEOUT);
         self.leave = Some(LeaveProcess { without_cluster: leave.without_store, reply, pods, stage, until });
         true
     }
@@ -92,8 +90,8 @@ impl ClusterSync {
         Some(failure(FailureCode::InUse, message))
     }
 
-    /// Takes the next step out of the cluster, if it is time; returns whether there was one. Until the node has withdrawn its
-    /// routes, it goes on forwarding.
+    /// Advances to the next stage of leaving if it is due. Returns true if it made progress. The node keeps forwarding
+    /// traffic until it has withdrawn its routes (`has_withdrawn`).
     pub(crate) fn advance_leave(
         &mut self,
         state: &mut NodeState,
@@ -105,7 +103,7 @@ impl ClusterSync {
         match &leave.stage {
             Stage::Detaching if has_withdrawn && state.world().workloads.endpoints().next().is_none() => {
                 let decision = LeaveDecision::default();
-                (leave.stage, leave.until) = (Stage::Asked(decision.clone()), now + CLUSTER_PATIENCE);
+                (leave.stage, leave.until) = (Stage::Deregistering(decision.clone()), now + STORE_TIMEOUT);
                 self.backend.send(ClusterCommand::Leave(decision));
             }
             Stage::Detaching if now >= leave.until => {
@@ -115,28 +113,28 @@ impl ClusterSync {
                 let why = format!("the pods' interfaces cannot be removed: {}", reasons.join("; "));
                 self.abort_leave(failure(FailureCode::Kernel, why), state);
             }
-            Stage::Asked(decision) if now >= leave.until => {
-                let why = format!("it has not answered within {} s", CLUSTER_PATIENCE.as_secs());
+            Stage::Deregistering(decision) if now >= leave.until => {
+                let why = format!("it has not answered within {} s", STORE_TIMEOUT.as_secs());
                 if leave.without_cluster {
-                    // If it takes this node out after all, so much the better.
+                    // Do not cancel the request: if the store still removes this node later, that is welcome.
                     leave.stage = Stage::Clearing { blocks: Vec::new(), error: Some(why) };
                     kernel.clear();
                 } else if decision.decide() {
                     self.abort_leave(failure(FailureCode::Store, format!("the store: {why}")), state);
                 } else {
-                    // It just did, and the answer is on its way.
-                    leave.until = now + CLUSTER_PATIENCE;
+                    // The backend has just finished removing the node, and its result will arrive shortly.
+                    leave.until = now + STORE_TIMEOUT;
                 }
             }
             Stage::Clearing { .. } if !kernel.is_cleared() => kernel.clear(),
             Stage::Clearing { .. } => self.finish_leave(state, kernel),
-            Stage::Detaching | Stage::Asked(_) => return false,
+            Stage::Detaching | Stage::Deregistering(_) => return false,
         }
         true
     }
 
-    /// The cluster has answered.
-    pub(super) fn note_left(&mut self, outcome: Result<Vec<LeftBlock>, String>, state: &mut NodeState) {
+    /// Handles the backend's result of removing this node from the store.
+    pub(super) fn note_left(&mut self, outcome: Result<Vec<ReleasedBlock>, String>, state: &mut NodeState) {
         let Some(leave) = &mut self.leave else { return };
         match outcome {
             Ok(blocks) => leave.stage = Stage::Clearing { blocks, error: None },
@@ -147,7 +145,8 @@ impl ClusterSync {
         }
     }
 
-    /// The last reconciliation has cleared the kernel of all of ours but settings: see `tartan uninstall`.
+    /// Replies to the client and makes the agent exit. By now all of Tartan's kernel state has been removed except the
+    /// sysctls, which `tartan uninstall` restores.
     fn finish_leave(&mut self, state: &mut NodeState, kernel: &KernelSync<impl NodeKernel>) {
         let Some(LeaveProcess { reply, pods, stage: Stage::Clearing { blocks, error }, .. }) =
             self.leave.take()
@@ -164,9 +163,9 @@ impl ClusterSync {
         for stays in &stays {
             warn!("{stays}");
         }
-        // It has no earlier blocks to go back to.
+        // Drop the node's blocks from its saved state, so that it does not reclaim them if it joins again.
         state.apply(Update::LeftCluster);
-        reply.send(Ok(Left {
+        reply.send(Ok(LeaveResult {
             node: state.world().local.name().to_string(),
             blocks,
             pods,
@@ -176,7 +175,7 @@ impl ClusterSync {
         self.exit = Some(Exit::Left);
     }
 
-    /// Stays: all is as it was, but for interfaces that are gone already.
+    /// Cancels leaving and replies with the error. Pod interfaces that were already removed are not restored.
     fn abort_leave(&mut self, why: Failure, state: &mut NodeState) {
         let Some(leave) = self.leave.take() else { return };
         warn!("not leaving: {why}");

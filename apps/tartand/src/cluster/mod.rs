@@ -1,4 +1,4 @@
-//! The cluster's side of the agent: what this node publishes and claims, and what the cluster reports.
+//! Publishes this node's store entries, claims address blocks, and handles the events of the cluster backend.
 
 mod admission;
 mod backend;
@@ -28,7 +28,7 @@ pub use admission::{Proposal, Refusal, Revision, Verdict};
 pub use backend::{
     BarrierAck, BarrierId, ClusterBackend, ClusterCommand, ClusterEvent, ClusterNote, EventSink,
     IdentityTaken, KnownNode, KnownNodes, KubeFindings, LeaveDecision, Members, MeshControl, MeshCounters,
-    MeshDrops, NodeHealth, OwnEntry, Removal, ServiceTargets, Unconfirmed,
+    MeshDrops, NodeHealth, OwnEntry, RemoveNodeError, ServiceTargets, Unconfirmed,
 };
 pub use leave::LeaveRequest;
 pub use start::start;
@@ -39,42 +39,42 @@ use barrier::Barriers;
 use leave::LeaveProcess;
 use published::Published;
 
-/// How often a held change of a network is checked again.
+/// Interval at which the agent rechecks a network change that is held because it would cause an outage.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Why the agent ends.
+/// The reason why the agent exits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Exit {
     /// This node has left the cluster.
     Left,
-    /// Another node has its name, and why that is known.
+    /// Another node has taken this node's name. The string explains how this was detected.
     NameLost(String),
-    /// It joins another mesh, whose state it learns from the beginning.
-    Moved,
+    /// This node joins another mesh, and must restart to sync that mesh's state from scratch.
+    MeshChanged,
 }
 
-/// What this node wants the cluster to have, what the cluster has of it, and the difference.
+/// Keeps this node's entries in the store equal to their desired state, and tracks the state of the backend.
 pub struct ClusterSync {
     backend: Arc<dyn ClusterBackend>,
     connection: Result<(), String>,
     unreadable: Vec<String>,
-    /// What the cluster has lost and is known from memory only, in words, and since when.
+    /// A summary of the entries that the store has lost and that the agent keeps in memory, and the time of detection.
     remembered: Option<(String, Instant)>,
     node: Published<Node>,
-    /// The health to publish. Until there is one, what an earlier agent published stays.
+    /// The health to publish. While this is `None`, the health that the previous agent published is kept.
     health: Option<Box<HealthSummary>>,
     endpoints: BTreeMap<AttachmentKey, Published<tartan_objects::endpoint::PublishedEndpoint>>,
-    /// Claims that were not answered: one for each network and family.
+    /// The block claims in progress. There is at most one for each network and address family.
     claiming: BTreeSet<(NetworkName, Family)>,
-    /// The addresses that were asked for of other nodes' blocks, by the scope that wants them.
+    /// The addresses requested from other nodes' blocks, by the part of the desired state that needs them.
     borrowing: BTreeMap<Scope, Vec<Loan>>,
-    /// What people should know of the cluster.
+    /// Messages for the user about the cluster.
     notes: Vec<ClusterNote>,
     admission: Admission,
-    /// When a held change is checked again.
+    /// The time at which network changes that await confirmation are rechecked.
     review_at: Option<Instant>,
     findings: KubeFindings,
-    /// Why the container runtime says that it has no network, and since when.
+    /// The container runtime's error that it has no network, and the time when it was first reported.
     runtime_error: Option<(String, Instant)>,
     barriers: Barriers,
     leave: Option<LeaveProcess>,
@@ -104,12 +104,11 @@ impl ClusterSync {
         }
     }
 
-    /// Takes in what the cluster reports.
     pub(crate) fn handle(&mut self, event: ClusterEvent, state: &mut NodeState, now: Instant) {
         match event {
             ClusterEvent::Update(update) => {
                 self.observe(&update, state);
-                // A conflict may end when a node or a block goes.
+                // Removing a node or a block may resolve the conflict for which a network or IPPool was refused.
                 let is_removal = matches!(update, Update::Node(_, None) | Update::Block(_, _, None));
                 state.apply(update);
                 if is_removal && state.world().local.in_sync() {
@@ -136,21 +135,21 @@ impl ClusterSync {
             ClusterEvent::Synced => {
                 self.review(state);
                 state.apply(Update::InSync);
-                // Some changes can be checked only now.
+                // Changes that may cause an outage can be checked only after the initial sync.
                 self.review(state);
                 state.trim_heap_after_tick();
             }
             ClusterEvent::Unreadable(objects) => self.unreadable = objects,
             ClusterEvent::Available => self.connection = Ok(()),
             ClusterEvent::Unavailable(error) => {
-                state.note_error(format!("the store: {error}"));
+                state.set_last_error(format!("the store: {error}"));
                 self.connection = Err(error);
             }
-            ClusterEvent::Remembered(words) => self.note_remembered(words, state, now),
-            ClusterEvent::Lost(OwnEntry::Node) => self.node.lose(),
+            ClusterEvent::LostEntries(summary) => self.note_remembered(summary, state, now),
+            ClusterEvent::Lost(OwnEntry::Node) => self.node.mark_lost(),
             ClusterEvent::Lost(OwnEntry::Endpoint(key)) => {
                 if let Some(published) = self.endpoints.get_mut(&key) {
-                    published.lose();
+                    published.mark_lost();
                 }
             }
             ClusterEvent::ClaimAnswered(claim) => {
@@ -159,16 +158,16 @@ impl ClusterSync {
             }
             ClusterEvent::Rejected(reason) => state.record_error(format!("the store: {reason}")),
             ClusterEvent::NameLost(reason) => self.exit = Some(Exit::NameLost(reason)),
-            ClusterEvent::Moved => self.exit = Some(Exit::Moved),
+            ClusterEvent::MeshChanged => self.exit = Some(Exit::MeshChanged),
             ClusterEvent::Barrier(barrier) => self.barriers.add(barrier, now),
             ClusterEvent::Notes(notes) => self.notes = notes,
-            ClusterEvent::LoanAsked(number, loan) => {
+            ClusterEvent::LoanRequested(number, loan) => {
                 state.apply(Update::Lend(loan.clone()));
                 let is_lent = state.world().ipam.is_lent(&loan);
                 self.backend.send(ClusterCommand::Lend(number, is_lent));
             }
             ClusterEvent::LoanRefused(loan) => {
-                // Asked for again if a pod still waits for it.
+                // Forget the request, so that it is sent again if a pod still waits for the address.
                 self.borrowing.values_mut().for_each(|loans| loans.retain(|asked| *asked != loan));
                 state.mark_dirty(Scope::Network(loan.network));
             }
@@ -176,7 +175,7 @@ impl ClusterSync {
         }
     }
 
-    /// Checks held changes again when that is due.
+    /// Rechecks network changes that await confirmation, if that is due, and schedules the next check.
     pub(crate) fn review_held(&mut self, state: &mut NodeState, now: Instant) {
         if self.review_at.take_if(|at| *at <= now).is_some() {
             self.review(state);
@@ -186,10 +185,10 @@ impl ClusterSync {
     }
 
     fn review(&mut self, state: &mut NodeState) {
-        self.admission.review(state).into_iter().for_each(|verdict| self.backend.show_verdict(verdict));
+        self.admission.review(state).into_iter().for_each(|verdict| self.backend.publish_verdict(verdict));
     }
 
-    /// Notes what the cluster has of what this node publishes.
+    /// If the update concerns one of this node's own entries, records the store's value for that entry.
     fn observe(&mut self, update: &Update, state: &NodeState) {
         let this = state.world().local.id();
         match update {
@@ -204,18 +203,19 @@ impl ClusterSync {
         }
     }
 
-    /// After a listing, what was under way may be lost.
-    fn note_remembered(&mut self, words: Option<String>, state: &mut NodeState, now: Instant) {
-        if let Some(words) = &words {
-            state.note_error(words.clone());
+    /// Records which entries the store has lost. The backend reports this after it has listed the store again. Writes
+    /// in flight may have been lost too, so they are no longer counted as sent.
+    fn note_remembered(&mut self, summary: Option<String>, state: &mut NodeState, now: Instant) {
+        if let Some(summary) = &summary {
+            state.set_last_error(summary.clone());
         }
         let since = self.remembered.as_ref().map_or(now, |(_, since)| *since);
-        self.remembered = words.map(|words| (words, since));
+        self.remembered = summary.map(|summary| (summary, since));
         self.node.forget_sent();
         self.endpoints.values_mut().for_each(Published::forget_sent);
     }
 
-    /// Notes what a decision wants the cluster to have.
+    /// Applies newly computed desired state: records entries to publish, claims or releases blocks, borrows addresses.
     pub(crate) fn set_desired(&mut self, scope: &Scope, decision: &mut Decision, state: &mut NodeState) {
         if let Some(node) = decision.publish.take() {
             self.publish_node(node);
@@ -241,7 +241,7 @@ impl ClusterSync {
         self.borrow(scope, std::mem::take(&mut decision.loans));
     }
 
-    /// Publishes this node's health with the next reconciliation, unless the cluster has it already.
+    /// Sets this node's health. The next reconciliation publishes it, unless the store already has the same value.
     pub(crate) fn set_health(&mut self, health: HealthSummary) {
         self.health = Some(Box::new(health));
         self.republish_node();
@@ -258,7 +258,7 @@ impl ClusterSync {
         self.node.set_desired(Some(Node { health, ..node }));
     }
 
-    /// Asks once for each address of another node that a scope wants.
+    /// Requests each of these addresses from the node that owns it, unless already requested.
     fn borrow(&mut self, scope: &Scope, loans: Vec<Loan>) {
         let asked = self.borrowing.remove(scope).unwrap_or_default();
         for loan in loans.iter().filter(|loan| !asked.contains(loan)) {
@@ -269,7 +269,7 @@ impl ClusterSync {
         }
     }
 
-    /// Publishes what the cluster does not have as it should.
+    /// Sends a command for each of this node's entries whose value in the store differs from the desired value.
     pub(crate) fn reconcile(&mut self) {
         if self.is_leaving() {
             return;
@@ -288,12 +288,12 @@ impl ClusterSync {
         });
     }
 
-    /// Whether somebody waits for this node to have everything.
+    /// Returns true if a client waits for this node's kernel to be up to date.
     pub(crate) fn has_barriers(&self) -> bool {
         !self.barriers.is_empty()
     }
 
-    /// Answers those who wait if nothing is left to do, or it has taken too long.
+    /// Answers all `apply --wait` requests if the kernel is up to date (no `reasons`), and otherwise the overdue ones.
     pub(crate) fn answer_barriers(&mut self, reasons: Vec<String>, now: Instant) {
         let ack = barrier::ack(reasons);
         for barrier in self.barriers.take_due(ack.reasons.is_empty(), now) {
@@ -305,7 +305,7 @@ impl ClusterSync {
         self.backend.kind()
     }
 
-    /// Whether the cluster's state can be reached, or why not.
+    /// Returns `Ok` if the store is reachable, and otherwise the error message.
     pub(crate) fn connection(&self) -> Result<(), &str> {
         match &self.connection {
             Ok(()) => Ok(()),
@@ -313,32 +313,30 @@ impl ClusterSync {
         }
     }
 
-    /// What people should know of the cluster.
     pub(crate) fn notes(&self) -> &[ClusterNote] {
         &self.notes
     }
 
-    /// The mesh, if there is one.
     pub(crate) fn mesh(&self) -> Option<&dyn MeshControl> {
         self.backend.mesh()
     }
 
-    /// What is known from memory only, in words, and since when.
+    /// Returns a summary of the entries that the store has lost, and the time of detection.
     pub(crate) fn remembered(&self) -> Option<(&str, Instant)> {
-        self.remembered.as_ref().map(|(words, since)| (words.as_str(), *since))
+        self.remembered.as_ref().map(|(summary, since)| (summary.as_str(), *since))
     }
 
-    /// Whether this node is on its way out, or is out.
+    /// Returns true if this node is leaving the cluster or has left it.
     pub(crate) fn is_leaving(&self) -> bool {
         self.leave.is_some() || self.exit == Some(Exit::Left)
     }
 
-    /// Why the agent has to end, if it has.
+    /// Takes the reason why the agent must exit, if there is one.
     pub(crate) fn exit_reason(&mut self) -> Option<Exit> {
         self.exit.take()
     }
 
-    /// When the event loop has to tick for the cluster.
+    /// Returns the next time at which the event loop must run for this component.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         [self.barriers.deadline(), self.leave.as_ref().map(LeaveProcess::deadline), self.review_at]
             .into_iter()

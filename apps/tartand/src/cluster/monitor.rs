@@ -1,4 +1,4 @@
-//! The conditions of the store and of its objects, and the metrics of a mesh.
+//! Reports the health conditions of the store and its objects, and the metrics of a mesh.
 
 use std::time::Duration;
 
@@ -74,7 +74,7 @@ impl Monitored for ClusterSync {
 fn store_conditions(cluster: &ClusterSync, cx: &Context<'_>, out: &mut Conditions) {
     let is_mesh = cluster.kind() == "gossip";
     if let Err(error) = cluster.connection() {
-        // In a mesh this means that the disk is full, and the node enforces objects from memory.
+        // In a mesh this error means that the local disk is full. The node still enforces objects from memory.
         out.push(Report {
             is_applied: is_mesh,
             ..Report::new(Code::StoreUnavailable, format!("the store: {error}"))
@@ -116,9 +116,7 @@ fn refused_objects(admission: &Admission, out: &mut Conditions) {
             refusal.reason()
         );
         out.push(match refusal {
-            Refusal::NotUnderstood(_) => {
-                Report::new(Code::ObjectNotUnderstood, message).at(Severity::Unhealthy)
-            }
+            Refusal::Invalid(_) => Report::new(Code::ObjectNotUnderstood, message).at(Severity::Unhealthy),
             Refusal::Conflict(_) => Report::new(Code::ObjectNotAccepted, message),
             Refusal::Held(reason) => {
                 Report::new(Code::ChangeHeld, format!("ClusterNetwork {name} is held, because {reason}"))
@@ -145,9 +143,9 @@ fn runtime_without_network(cluster: &ClusterSync, cx: &Context<'_>) -> Option<Re
     Some(Report::new(Code::RuntimeWithoutNetwork, message).at(severity))
 }
 
-/// Reports settings of the manifest that the network in force does not have.
+/// Reports settings in the Kubernetes manifest that differ from the network in force.
 fn unapplied_settings(admission: &Admission) -> Option<Report> {
-    // A version that is not accepted has a condition of its own.
+    // A refused version is reported by a separate condition.
     let in_force = admission.in_force(NETWORK).filter(|_| admission.refused().next().is_none())?;
     let missing = admission.installation().settings().missing_in(in_force);
     let message = format!(
@@ -160,7 +158,7 @@ fn unapplied_settings(admission: &Admission) -> Option<Report> {
     Some(Report::new(Code::ManifestNotApplied, message).counting(missing.0.len()))
 }
 
-/// Reports values that an earlier manifest has set, and that stay although the current one omits their keys.
+/// Reports settings that an earlier manifest set, and that remain in force although the current manifest omits them.
 fn omitted_settings(admission: &Admission) -> Option<Report> {
     let current = Settings::of(&serde_json::to_value(admission.in_force(NETWORK)?).ok()?).0;
     let mut kept = admission.omitted(NETWORK)?.clone();
@@ -176,7 +174,7 @@ fn omitted_settings(admission: &Admission) -> Option<Report> {
     Some(Report::new(Code::ManifestOmitsSettings, message).counting(kept.0.len()))
 }
 
-/// Compares the network with what Kubernetes knows about this node and its pods.
+/// Adds warnings where the network does not match the podCIDRs or Pods that Kubernetes has for this node.
 fn kubernetes_warnings(world: &World, out: &mut Conditions) {
     for range in query::pod_cidrs_without_pool(world) {
         let message = format!(

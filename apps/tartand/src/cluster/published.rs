@@ -1,15 +1,15 @@
-//! Something that this node publishes: as it should be, as the cluster has it, and what is under way.
+//! Tracks one store entry that this node publishes, and decides when it must be written.
 
-/// The three states of a published value.
+/// The desired, observed and in-flight values of a store entry. An inner `None` means that the entry is absent.
 #[derive(Debug)]
 pub(super) struct Published<T> {
-    /// None until it was decided: what an earlier agent published stays until then.
+    /// `None` until the agent has computed the value. Until then, the previous agent's entry stays in the store.
     desired: Option<Option<T>>,
     observed: Option<T>,
-    /// What was sent since the cluster last reported something. It may never be reported back: the cluster had it already, or
-    /// a later value replaced it on its way.
+    /// The value sent since the store last reported the entry. The store may never report this value: it may have had
+    /// it already, or a later write may have replaced it in the queue.
     sent: Option<Option<T>>,
-    /// The cluster reported another value than was sent, which may still arrive and replace it.
+    /// True if the store reported a value other than the one in flight. The write in flight may still overwrite it.
     is_overtaken: bool,
 }
 
@@ -24,34 +24,33 @@ impl<T: Clone + PartialEq> Published<T> {
         self.desired = Some(value);
     }
 
-    /// Returns what the cluster has.
     pub(super) fn observed(&self) -> Option<&T> {
         self.observed.as_ref()
     }
 
-    /// Returns what the cluster should have.
     pub(super) fn desired(&self) -> Option<&T> {
         self.desired.as_ref()?.as_ref()
     }
 
-    /// The cluster reports what it has. What is under way is sent again if this is not it: that costs one comparison where it
-    /// does arrive, and otherwise this node might never be published again.
+    /// Records the value that the store reports. If it differs from the value in flight, the desired value is sent
+    /// again. A needless resend costs only one comparison, whereas a lost write could leave this node unpublished
+    /// forever.
     pub(super) fn observe(&mut self, value: Option<T>) {
         self.is_overtaken |= self.sent.take().is_some_and(|sent| sent != value);
         self.observed = value;
     }
 
-    /// The cluster has lost it, or has an older state of it.
-    pub(super) fn lose(&mut self) {
+    /// Records that the store has lost the entry, or has reverted to an older value.
+    pub(super) fn mark_lost(&mut self) {
         (self.observed, self.sent) = (None, None);
     }
 
-    /// What is under way may never arrive.
+    /// Stops counting the value in flight as sent, because the write may have been lost.
     pub(super) fn forget_sent(&mut self) {
         self.sent = None;
     }
 
-    /// Returns what has to be sent, if anything; None inside withdraws it.
+    /// Returns the value to write, if any, and marks it as sent. `Some(None)` means that the entry must be deleted.
     pub(super) fn take_difference(&mut self) -> Option<Option<T>> {
         let expected = self.sent.as_ref().unwrap_or(&self.observed);
         let desired =
@@ -60,7 +59,8 @@ impl<T: Clone + PartialEq> Published<T> {
         Some(desired)
     }
 
-    /// Whether there is nothing left of it. Nobody reports that what was never there is withdrawn.
+    /// Returns true if no value is desired, observed or in flight. A deletion in flight does not count, because the
+    /// store does not report the deletion of an entry that never existed.
     pub(super) fn is_gone(&self) -> bool {
         let is_sent = matches!(self.sent, Some(Some(_)));
         !matches!(self.desired, Some(Some(_))) && self.observed.is_none() && !is_sent
@@ -79,7 +79,7 @@ mod tests {
         assert_eq!(value.take_difference(), None, "it is under way");
         value.observe(Some(1));
         assert_eq!(value.take_difference(), None);
-        value.lose();
+        value.mark_lost();
         assert_eq!(value.take_difference(), Some(Some(1)));
         value.observe(Some(1));
         value.observe(Some(2));
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_earlier_agent_published_stays_until_something_is_decided() {
+    fn the_previous_agents_value_stays_until_a_desired_value_is_set() {
         let mut value = Published::default();
         value.observe(Some(1));
         assert_eq!(value.take_difference(), None);
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_changed_while_it_was_under_way_is_sent_again() {
+    fn a_value_that_changed_while_in_flight_is_sent_again() {
         let mut value = Published::default();
         value.set_desired(Some(1));
         value.take_difference();
@@ -114,21 +114,22 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_came_back_before_it_was_written_is_published_again_when_it_is_deleted() {
+    fn a_value_reverted_in_flight_is_republished_after_a_deletion() {
         let mut value = Published::default();
         value.observe(Some(1));
         for desired in [2, 1] {
             value.set_desired(Some(desired));
             assert_eq!(value.take_difference(), Some(Some(desired)));
         }
-        // The cluster has the first value all the time and reports nothing, until another node deletes it.
+        // The store keeps the value 1 throughout, so it reports nothing until another node deletes the entry.
         value.observe(None);
         assert_eq!(value.take_difference(), Some(Some(1)));
     }
 
-    /// An agent that starts publishes its node without the labels of its Node, and then learns both these and its own entry.
+    /// This happens at startup: the agent publishes its node without the labels of its Kubernetes Node, and only then
+    /// receives those labels and its existing entry.
     #[test]
-    fn a_value_under_way_does_not_replace_the_right_one_that_the_cluster_has() {
+    fn the_desired_value_is_resent_if_a_stale_write_is_in_flight() {
         let mut value = Published::default();
         value.set_desired(Some(1));
         assert_eq!(value.take_difference(), Some(Some(1)));

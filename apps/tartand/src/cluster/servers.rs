@@ -1,5 +1,6 @@
-//! The addresses of the servers that have the cluster's state, and of the resolvers that know them by name. Policies for nodes leave
-//! the way there open: without it no node would ever learn that a policy was wrong.
+//! Tracks the addresses of the store's servers, and of the DNS resolvers needed to find them. Host policies always
+//! allow traffic to these addresses. Otherwise a wrong policy could cut a node off from the store, and the node would
+//! never receive the fix.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,59 +14,58 @@ use tartan_decide::Update;
 
 use crate::cluster::{ClusterEvent, EventSink};
 
-/// How often names are looked up.
-const TERM: Duration = Duration::from_secs(60);
-/// How long to wait after a failure before they are looked up again, however many follow.
-const PAUSE: Duration = Duration::from_secs(2);
-/// The port of resolvers.
-const DNS: u16 = 53;
-/// Stands for all resolvers in [`Addresses`].
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(60);
+/// Delay between a store failure and the next lookup. Further failures during the delay cause no extra lookups.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+const DNS_PORT: u16 = 53;
+/// The key under which [`Addresses`] stores the DNS resolvers.
 const RESOLVERS: &str = "resolvers";
 
-/// What a backend has reported that matters here.
+/// The state that [`observe`] collects from a backend's events for [`follow`].
 pub(super) struct Observed {
     reporter: Arc<Reporter>,
-    /// A word for each time that the cluster's state could not be reached.
+    /// Receives a message each time that the backend reports the store as unreachable.
     failures: Receiver<()>,
 }
 
-/// Reports all servers together, whoever has found them.
+/// Reports the configured and the discovered servers to the agent as one set.
 struct Reporter {
     events: EventSink,
     known: Mutex<Known>,
 }
 
-/// Servers by who has found them.
+/// The addresses of the store's servers, by source.
 #[derive(Default)]
 struct Known {
-    /// Those that the configuration names.
+    /// The addresses of the servers in the configuration.
     configured: BTreeSet<SocketAddr>,
-    /// Those that the backend has found behind them.
-    behind: BTreeSet<SocketAddr>,
+    /// The addresses that the backend has discovered, such as the API servers behind a Kubernetes Service.
+    discovered: BTreeSet<SocketAddr>,
 }
 
 impl Reporter {
-    /// Changes what is known and reports it; returns whether the agent still listens.
+    /// Applies `change` and reports the resulting set. Returns false if the agent has stopped.
     fn report(&self, change: impl FnOnce(&mut Known)) -> bool {
-        // Locked until the report is out, as the last one counts.
+        // Hold the lock while sending, so that the last report is always the newest set.
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut known);
-        let all = &known.configured | &known.behind;
+        let all = &known.configured | &known.discovered;
         self.events.put(ClusterEvent::Update(Update::StoreServers(all)))
     }
 }
 
-/// Returns a sink for a backend that passes its events on, and what is observed of them.
+/// Wraps the agent's event sink to intercept discovered servers and store failures. Returns the sink for the backend,
+/// and the argument for [`follow`].
 pub(super) fn observe(events: EventSink) -> (EventSink, Observed) {
     let (failed, failures) = channel();
     let reporter = Arc::new(Reporter { events: events.clone(), known: Mutex::default() });
     let observed = Observed { reporter: Arc::clone(&reporter), failures };
     let pass_on = move |event| {
         if let ClusterEvent::Update(Update::StoreServers(found)) = event {
-            return reporter.report(|known| known.behind = found);
+            return reporter.report(|known| known.discovered = found);
         }
         if matches!(event, ClusterEvent::Unavailable(_)) {
-            // Nobody receives it if there are no servers to look up.
+            // Sending fails if there are no servers to look up, because then no thread receives.
             let _ = failed.send(());
         }
         events.put(event)
@@ -73,10 +73,10 @@ pub(super) fn observe(events: EventSink) -> (EventSink, Observed) {
     (EventSink::new(pass_on), observed)
 }
 
-/// Reports the addresses of servers, each `HOST:PORT`, and starts a thread that reports every change of them.
+/// Reports the addresses of `servers`, each given as `HOST:PORT`, and starts a thread that reports when they change.
 ///
 /// # Errors
-/// When there is no thread to be had.
+/// Fails if the thread cannot be started.
 pub(super) fn follow(servers: Vec<String>, observed: Observed) -> io::Result<()> {
     if servers.is_empty() {
         return Ok(());
@@ -86,17 +86,18 @@ pub(super) fn follow(servers: Vec<String>, observed: Observed) -> io::Result<()>
     let report = move |found: Option<BTreeSet<SocketAddr>>| {
         found.is_none_or(|found| reporter.report(|known| known.configured = found))
     };
-    // The agent has these before its first decision. Names may take a while, and need the way to the resolvers.
-    report(addresses.look_up(&servers, written));
+    // Report literal addresses and the resolvers now, before the agent first computes its rules. Host names are
+    // resolved in the thread, because that can be slow and needs traffic to the resolvers to be allowed.
+    report(addresses.look_up(&servers, literal_address));
     let run = move || {
         while report(addresses.look_up(&servers, resolved)) {
-            match failures.recv_timeout(TERM) {
+            match failures.recv_timeout(LOOKUP_INTERVAL) {
                 Ok(()) => {
-                    thread::sleep(PAUSE);
+                    thread::sleep(RETRY_DELAY);
                     failures.try_iter().for_each(drop);
                 }
                 Err(RecvTimeoutError::Timeout) => {}
-                // The backend has ended.
+                // The backend has stopped.
                 Err(RecvTimeoutError::Disconnected) => return,
             }
         }
@@ -104,21 +105,21 @@ pub(super) fn follow(servers: Vec<String>, observed: Observed) -> io::Result<()>
     thread::Builder::new().name("store-servers".into()).spawn(run).map(drop)
 }
 
-/// The address that a server is written as; none if it has a name.
-fn written(server: &str) -> BTreeSet<SocketAddr> {
+/// Returns the server's address if it is given as an IP address, and an empty set if it is a host name.
+fn literal_address(server: &str) -> BTreeSet<SocketAddr> {
     server.parse::<SocketAddr>().into_iter().collect()
 }
 
-/// The addresses that a server has now.
+/// Resolves a server to its current addresses.
 fn resolved(server: &str) -> BTreeSet<SocketAddr> {
     server.to_socket_addrs().into_iter().flatten().collect()
 }
 
-/// The addresses of each server as they were found last.
+/// The last known addresses of each server.
 struct Addresses {
     known: BTreeMap<String, BTreeSet<SocketAddr>>,
     reported: BTreeSet<SocketAddr>,
-    /// Returns whom this node asks for names.
+    /// Returns the addresses of this node's DNS resolvers.
     resolvers: fn() -> Vec<IpAddr>,
 }
 
@@ -127,7 +128,8 @@ impl Addresses {
         Addresses { known: BTreeMap::new(), reported: BTreeSet::new(), resolvers }
     }
 
-    /// Returns the addresses of all servers if they have changed, and those of resolvers if a server has a name.
+    /// Looks up all servers with `find`, and returns their addresses if they have changed. The result includes the DNS
+    /// resolvers if any server is given by host name.
     fn look_up(
         &mut self,
         servers: &[String],
@@ -136,8 +138,8 @@ impl Addresses {
         for server in servers {
             self.note(server, find(server));
         }
-        if servers.iter().any(|server| written(server).is_empty()) {
-            let resolvers = (self.resolvers)().into_iter().map(|address| SocketAddr::new(address, DNS));
+        if servers.iter().any(|server| literal_address(server).is_empty()) {
+            let resolvers = (self.resolvers)().into_iter().map(|address| SocketAddr::new(address, DNS_PORT));
             self.note(RESOLVERS, resolvers.collect());
         }
         let all: BTreeSet<SocketAddr> = self.known.values().flatten().copied().collect();
@@ -146,7 +148,7 @@ impl Addresses {
         is_new.then_some(all)
     }
 
-    /// Notes what was found. If that is nothing just now, the last addresses hold.
+    /// Records the result of a lookup. If the result is empty, the previous addresses are kept.
     fn note(&mut self, server: &str, found: BTreeSet<SocketAddr>) {
         if !found.is_empty() {
             self.known.insert(server.into(), found);
@@ -175,11 +177,11 @@ mod tests {
     }
 
     #[test]
-    fn a_server_with_a_name_is_found_by_the_resolvers() {
+    fn resolvers_are_included_if_a_server_has_a_host_name() {
         let mut addresses = Addresses::new(|| vec![RESOLVER]);
         let servers = ["etcd.example.org:2379".to_owned()];
-        assert_eq!(addresses.look_up(&servers, written), Some(set(&["192.0.2.53:53"])));
-        let found = addresses.look_up(&servers, |_| written("192.0.2.1:2379"));
+        assert_eq!(addresses.look_up(&servers, literal_address), Some(set(&["192.0.2.53:53"])));
+        let found = addresses.look_up(&servers, |_| literal_address("192.0.2.1:2379"));
         assert_eq!(found, Some(set(&["192.0.2.1:2379", "192.0.2.53:53"])));
     }
 
@@ -199,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_looks_servers_up_learns_of_failures() {
+    fn store_failures_reach_the_lookup_thread() {
         let (report, reported) = channel();
         let (events, observed) = observe(EventSink::new(move |event| report.send(event).is_ok()));
         assert!(events.put(ClusterEvent::Available) && events.put(ClusterEvent::Unavailable("away".into())));

@@ -1,4 +1,4 @@
-//! Starting the backend that the configuration names.
+//! Starts the configured backend.
 
 use std::sync::Arc;
 
@@ -11,10 +11,10 @@ use crate::config::{Config, StoreUrl};
 use crate::metrics::Metrics;
 use crate::node::Identity;
 
-/// Joins the cluster whose state is where the configuration says.
+/// Starts the configured backend and joins the cluster.
 ///
 /// # Errors
-/// When the configuration is wrong, or another live node has the name or the id.
+/// Fails if the configuration is invalid, or if another running node has this node's name or ID.
 pub fn start(
     identity: &Identity,
     config: &Config,
@@ -55,6 +55,6 @@ fn join(
         }
         StoreUrl::Gossip => return Ok(GossipCluster::start(identity, config, events)?),
     };
-    let is_waited_for = |error: &anyhow::Error| config.store.is_waited_for(error);
+    let is_waited_for = |error: &anyhow::Error| config.store.is_transient(error);
     Ok(KvCluster::start(identity, stores, config.take_over, is_waited_for, events)?)
 }

@@ -1,4 +1,4 @@
-//! How the agent learns of containers that run without Kubernetes.
+//! The settings for containers outside Kubernetes.
 
 use std::path::{Path, PathBuf};
 
@@ -6,20 +6,20 @@ use clap::Args;
 
 use super::StoreUrl;
 
-/// The agent's usual run folder. Agents elsewhere are those of labs, which must never ask the machine's own Docker.
+/// The default run directory. An agent with another one is in a test cluster, and by default ignores the host's Docker.
 pub(super) const RUN_DIR: &str = "/run/tartan";
-/// Where the engines listen on Debian.
+/// The default sockets of Docker and podman on Debian.
 const DOCKER: &str = "/run/docker.sock";
 const PODMAN: &str = "/run/podman/podman.sock";
 
-/// How the agent learns of containers that run without Kubernetes, and whom it tells of them.
+/// The resolved settings for containers outside Kubernetes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ContainerConfig {
-    /// Docker's socket, if the agent is to ask it.
+    /// Docker's socket, or `None` if the agent must not query Docker.
     pub docker: Option<PathBuf>,
-    /// podman's socket, if the agent is to ask it.
+    /// podman's socket, or `None` if the agent must not query podman.
     pub podman: Option<PathBuf>,
-    /// Whether the agent serves the names of containers.
+    /// True if the agent answers DNS queries for container names.
     pub names: bool,
 }
 
@@ -42,7 +42,7 @@ pub(super) struct ContainerKeys {
 }
 
 impl ContainerKeys {
-    /// These keys, and those of `other` where there is none.
+    /// Fills the unset keys from `other`.
     pub(super) fn or(self, other: ContainerKeys) -> ContainerKeys {
         ContainerKeys {
             docker_socket: self.docker_socket.or(other.docker_socket),
@@ -51,7 +51,7 @@ impl ContainerKeys {
         }
     }
 
-    /// What they mean for an agent with this run folder and store.
+    /// Applies the defaults, which depend on the run directory and the store. Fails if a key is enabled in Kubernetes.
     pub(super) fn resolve(self, run_dir: &Path, store: &StoreUrl) -> Result<ContainerConfig, String> {
         let is_in_kubernetes = matches!(store, StoreUrl::Kubernetes(_));
         let is_usual = run_dir == Path::new(RUN_DIR) && !is_in_kubernetes;
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_machines_own_agent_asks_its_engines() {
+    fn only_the_default_agent_uses_the_machines_engines() {
         let store = "sqlite:///s.db";
         let usual = resolve(ContainerKeys::default(), RUN_DIR, store).unwrap();
         assert_eq!((usual.docker, usual.podman), (Some(DOCKER.into()), Some(PODMAN.into())));
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_can_be_named_and_left_out() {
+    fn an_engines_socket_can_be_set_or_disabled() {
         let keys = || ContainerKeys { docker_socket: Some("/d.sock".into()), ..ContainerKeys::default() };
         let named = resolve(keys(), "/run/tartan-lab/n1", "sqlite:///s.db").unwrap();
         assert_eq!(named, ContainerConfig { docker: Some("/d.sock".into()), ..ContainerConfig::default() });

@@ -1,4 +1,4 @@
-//! The reference has every key, and every configuration in the documentation is one.
+//! Tests that the reference lists every configuration key, and that every example in the documentation is valid.
 
 use std::collections::BTreeSet;
 
@@ -21,8 +21,8 @@ fn the_reference_has_every_key() {
 }
 
 #[test]
-fn configurations_are_right() {
-    // Ours has no tables: others are podman's and containerd's.
+fn documented_configurations_are_valid() {
+    // The agent's configuration has no TOML tables. Examples with tables are for podman or containerd.
     let of_agent = |text: &str| !text.lines().any(|line| line.starts_with('['));
     let texts = blocks().into_iter().filter(|block| block.language == "toml" && of_agent(&block.text));
     let texts: Vec<(String, String)> = texts.map(|block| (block.place, block.text)).collect();
@@ -32,9 +32,9 @@ fn configurations_are_right() {
     }
 }
 
-/// With every line that is commented out, but the second of a key.
+/// Also parses each commented-out setting, one at a time, because a key may have several examples.
 #[test]
-fn the_packages_example_is_right() {
+fn the_packaged_example_is_valid() {
     let text = std::fs::read_to_string(root().join("deploy/tartand.toml")).expect("the file");
     toml::from_str::<File>(&text).expect("a configuration");
     for line in text.lines().filter_map(|line| line.strip_prefix("# ")).filter(|line| line.contains(" = ")) {

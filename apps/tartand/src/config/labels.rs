@@ -1,4 +1,4 @@
-//! The node's labels: a table in the file, `KEY=VALUE,…` as a flag.
+//! Parses the node's labels: a table in the configuration file, or `KEY=VALUE,…` as a flag.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -6,13 +6,12 @@ use std::str::FromStr;
 use serde::Deserialize;
 use tartan_objects::label::{LabelChange, LabelError, Labels, MAX_LABELS};
 
-/// The labels of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "Labels")]
 pub(super) struct NodeLabels(Labels);
 
 impl NodeLabels {
-    /// As the node publishes them.
+    /// Returns the labels as plain strings, the form in which the node publishes them.
     pub(super) fn texts(self) -> BTreeMap<String, String> {
         self.0.into_iter().map(|(key, value)| (key.into(), value.into())).collect()
     }
@@ -48,7 +47,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_says_the_same_as_a_table() {
+    fn the_flag_and_the_table_give_the_same_labels() {
         let flag: NodeLabels = "rack=r1,example.com/tier=".parse().unwrap();
         let file: File = toml::from_str("labels = {rack = \"r1\", \"example.com/tier\" = \"\"}").unwrap();
         assert_eq!(flag, file.labels);
@@ -63,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn there_are_at_most_as_many_as_an_object_has() {
+    fn the_number_of_labels_is_limited() {
         let labels = |count: usize| (0..count).map(|at| format!("l{at}=x,")).collect::<String>();
         assert!(labels(MAX_LABELS).parse::<NodeLabels>().is_ok());
         assert!(labels(MAX_LABELS + 1).parse::<NodeLabels>().is_err());

@@ -1,5 +1,5 @@
-//! What the Kubernetes manifest tells the agent about its node. These are environment variables and not keys of the file, so
-//! that an agent of an earlier release ignores them.
+//! The values that the Kubernetes manifest passes to the agent. They are environment variables and not configuration
+//! keys, so that an agent of an earlier release ignores them.
 
 use std::net::IpAddr;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! The node's configuration: a file, over it the environment, over that flags.
+//! The node's configuration. Flags override environment variables, which override the configuration file.
 
 mod containers;
 #[cfg(test)]
@@ -32,9 +32,9 @@ use crate::machine::MachineFlags;
 use containers::{ContainerKeys, RUN_DIR};
 use labels::NodeLabels;
 
-/// The configuration file that is read when none is named.
-const USUAL_FILE: &str = "/etc/tartan/tartand.toml";
-/// The longest configuration file: 64 KiB.
+/// The configuration file that is read if `--config` is not given.
+const DEFAULT_FILE: &str = "/etc/tartan/tartand.toml";
+/// Maximum size of the configuration file: 64 KiB.
 const MAX_FILE: u64 = 64 << 10;
 
 /// The Tartan node agent.
@@ -147,7 +147,6 @@ struct Flags {
     take_over: bool,
 }
 
-/// The configuration file.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct File {
@@ -182,7 +181,7 @@ struct File {
     names: Option<bool>,
 }
 
-/// What guards pods.
+/// The implementation of the anti-spoofing filters, which stop pods from forging their source address.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Guards {
@@ -191,130 +190,125 @@ pub enum Guards {
     #[serde(alias = "programs")]
     #[value(alias = "programs")]
     Bpf,
-    /// Always nftables rules.
+    /// Filter with nftables rules, even if the kernel supports the BPF programs.
     #[serde(alias = "rules")]
     #[value(alias = "rules")]
     Nftables,
 }
 
-/// The agent's configuration.
 #[derive(Debug)]
 pub struct Config {
-    /// The name of this node.
     pub node_name: NodeName,
-    /// Where the cluster's state is.
+    /// The store that holds the cluster's state.
     pub store: StoreUrl,
-    /// What etcd is reached by.
+    /// The TLS files and credentials for etcd.
     pub etcd: EtcdKeys,
-    /// Other nodes of the mesh, if the cluster's state is in one.
+    /// The other nodes to contact, if the store is `gossip`.
     pub peers: Vec<PeerAddress>,
-    /// The port of gossip.
+    /// The UDP and TCP port for gossip.
     pub mesh_port: Port,
-    /// What is said of the machine in its place.
+    /// Overrides for the machine's IDs, for test clusters whose nodes share one machine.
     pub machine: MachineFlags,
-    /// Which link leads to the other nodes.
+    /// The rule that selects the uplink, the link to the other nodes.
     pub interface: UplinkChoice,
-    /// Which address of that link is used; the best ones unless given.
+    /// The node's address on the uplink, or `None` to choose it automatically.
     pub address: Option<IpAddr>,
-    /// What the other nodes reach this one by, where it is behind NAT.
+    /// The addresses at which other nodes reach this node if it is behind NAT.
     pub public_addresses: Vec<IpAddr>,
-    /// The node's labels.
     pub labels: BTreeMap<String, String>,
-    /// What must outlive a reboot.
+    /// The directory for state that must survive a reboot.
     pub state_dir: PathBuf,
-    /// Where the agent's socket is.
+    /// The directory for the agent's sockets.
     pub run_dir: PathBuf,
-    /// Where BPF programs are pinned, if not below the run folder.
+    /// The directory for pinned BPF programs, or `None` for a directory in `run_dir`.
     pub bpf_dir: Option<PathBuf>,
-    /// Where kernel settings are.
+    /// The root of the sysctl tree, normally `/proc/sys`.
     pub sysctl_dir: PathBuf,
-    /// The level of the log.
     pub log: String,
-    /// Where metrics are served, if they are.
+    /// The address on which metrics are served, or `None` if they are disabled.
     pub metrics_listen: Option<Listen>,
-    /// Whether the paths to other nodes are probed.
+    /// True if the agent probes the paths to other nodes.
     pub probes: bool,
-    /// The file with the password by which nodes encrypt the traffic between them.
+    /// The file with the password for encrypting traffic between nodes.
     pub password_file: PathBuf,
-    /// The only cipher of the sleeve, if it is not chosen by what the processors are good at.
+    /// The only cipher that the userspace tunnel may use, or `None` for the fastest one that both nodes support.
     pub cipher: Option<Cipher>,
-    /// The UDP port of the sleeve.
+    /// The UDP port of the sleeve, the userspace tunnel.
     pub sleeve_port: Port,
-    /// What guards pods.
+    /// The backend of the anti-spoofing guards.
     pub guards: Guards,
-    /// Where the container runtime's network configuration goes, if the agent writes it.
+    /// The directory to which the agent writes its CNI configuration, or `None` if it writes none.
     pub cni_config_dir: Option<PathBuf>,
-    /// How it learns of containers that run without Kubernetes.
+    /// The settings for containers outside Kubernetes.
     pub containers: ContainerConfig,
-    /// What the Kubernetes manifest has set.
+    /// The environment variables that the Kubernetes manifest has set.
     pub manifest: ManifestVariables,
-    /// Take the name and blocks from another node that still holds them.
+    /// True if this node takes over its name and address blocks from another node that still holds them.
     pub take_over: bool,
 }
 
-/// Writes a line to standard error, if anybody takes it: a closed pipe or a full disk must not change the exit code.
-pub fn complain(message: &dyn Display) {
+/// Writes a line to standard error. Ignores failures, so that a closed pipe or a full disk cannot change the exit code.
+pub fn print_error(message: &dyn Display) {
     let _ = writeln!(std::io::stderr(), "tartand: {message}");
 }
 
-/// Why there is no configuration.
-pub enum Refused {
-    /// The command line is wrong, or asked for help.
+/// The reason why the configuration could not be loaded.
+pub enum LoadError {
+    /// The command line is invalid, or requests the help or the version.
     Usage(clap::Error),
-    /// The file or the place is wrong.
-    Wrong(String),
+    /// The configuration file cannot be read, or a setting is invalid.
+    Invalid(String),
 }
 
-impl Display for Refused {
+impl Display for LoadError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Refused::Usage(error) => error.fmt(f),
-            Refused::Wrong(message) => message.fmt(f),
+            LoadError::Usage(error) => error.fmt(f),
+            LoadError::Invalid(message) => message.fmt(f),
         }
     }
 }
 
-impl Refused {
-    /// Says why, and returns the exit code.
+impl LoadError {
+    /// Prints the error, and returns the exit code. For a command-line error, clap exits the process itself.
     pub fn exit(self) -> ExitCode {
         match self {
-            Refused::Usage(error) => error.exit(),
-            Refused::Wrong(message) => {
-                complain(&message);
+            LoadError::Usage(error) => error.exit(),
+            LoadError::Invalid(message) => {
+                print_error(&message);
                 ExitCode::from(2)
             }
         }
     }
 }
 
-/// Prints the man page, as the package has it.
+/// Prints the man page for the package to standard output.
 pub fn print_man_page() -> ExitCode {
     let page = clap_mangen::Man::new(Flags::command()).section("8");
     match page.render(&mut std::io::stdout()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            complain(&error);
+            print_error(&error);
             ExitCode::FAILURE
         }
     }
 }
 
 impl Config {
-    /// Reads flags, environment and file.
-    pub fn load(version: &'static str) -> Result<Config, Refused> {
+    /// Loads the configuration from the flags, the environment and the configuration file.
+    pub fn load(version: &'static str) -> Result<Config, LoadError> {
         let matches = Flags::command().version(version).try_get_matches();
         let flags = matches.and_then(|matches| <Flags as clap::FromArgMatches>::from_arg_matches(&matches));
-        let flags = flags.map_err(Refused::Usage)?;
-        let usual = Path::new(USUAL_FILE);
+        let flags = flags.map_err(LoadError::Usage)?;
+        let usual = Path::new(DEFAULT_FILE);
         let file = match &flags.config {
-            Some(path) => File::read(path).map_err(Refused::Wrong)?,
-            None if usual.exists() => File::read(usual).map_err(Refused::Wrong)?,
+            Some(path) => File::read(path).map_err(LoadError::Invalid)?,
+            None if usual.exists() => File::read(usual).map_err(LoadError::Invalid)?,
             None => File::default(),
         };
-        Config::merge(flags, file).map_err(Refused::Wrong)
+        Config::merge(flags, file).map_err(LoadError::Invalid)
     }
 
-    /// Where the agent listens.
     pub fn socket(&self) -> PathBuf {
         self.run_dir.join("tartand.sock")
     }
@@ -403,7 +397,7 @@ impl File {
     }
 }
 
-/// Line and column, from 1, of a byte offset.
+/// Returns the line and column of a byte offset, both counted from 1.
 fn position(text: &str, offset: usize) -> (usize, usize) {
     let before = text.get(..offset).unwrap_or_default();
     let line = before.matches('\n').count() + 1;
@@ -417,7 +411,7 @@ fn host_name() -> Result<NodeName, String> {
         .map_err(|error| format!("cannot use the host name: {error}; set node_name"))
 }
 
-/// What the others reach this node by: at most one address a family.
+/// The addresses at which other nodes reach this node through NAT, at most one per IP family.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(try_from = "OneOrMore")]
 struct PublicAddresses(Vec<IpAddr>);
@@ -472,7 +466,7 @@ impl TryFrom<OneOrMore> for PublicAddresses {
     }
 }
 
-/// How the uplink is named.
+/// The value of the key `interface`, which selects the uplink.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(try_from = "String")]
 struct Interface(UplinkChoice);
@@ -491,7 +485,7 @@ impl TryFrom<String> for Interface {
     }
 }
 
-/// Where metrics are served.
+/// The value of the key `metrics_listen`.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(try_from = "String")]
 struct MetricsListen(Listen);

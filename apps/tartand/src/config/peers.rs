@@ -1,4 +1,4 @@
-//! Other nodes of a mesh: a list in the file, `HOST[:PORT],…` as a flag.
+//! Parses the key `peers`, the other nodes of a mesh: a list in the configuration file, or `HOST[:PORT],…` as a flag.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -9,25 +9,24 @@ use tartan_model::Port;
 
 use super::StoreUrl;
 
-/// The most peers of a configuration: one that answers tells of all others.
-const MOST: usize = 32;
-/// The longest host name (RFC 1035, section 2.3.4).
-const LONGEST_NAME: usize = 253;
+/// Maximum number of configured peers. One reachable peer is enough to discover all others.
+const MAX_PEERS: usize = 32;
+/// Maximum length of a host name (RFC 1035, section 2.3.4).
+const MAX_NAME_LENGTH: usize = 253;
 
-/// Where the agent of another node receives gossip.
+/// The host and port at which another node's agent receives gossip.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PeerAddress {
-    /// A name or an address.
+    /// A host name or an IP address.
     pub host: String,
-    /// The port there.
     pub port: Port,
 }
 
 impl PeerAddress {
-    /// The port of gossip unless another one is written.
+    /// The default gossip port.
     pub const PORT: Port = Port::new(8474).unwrap();
 
-    /// The address and port, if no name has to be looked up.
+    /// Returns the socket address, or `None` if the host is a name that must be resolved first.
     pub fn address(&self) -> Option<SocketAddr> {
         Some(SocketAddr::new(self.host.parse().ok()?, self.port.get()))
     }
@@ -50,7 +49,7 @@ impl FromStr for PeerAddress {
             None => (text, PeerAddress::PORT),
         };
         let is_part = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
-        let is_name = !host.is_empty() && host.len() <= LONGEST_NAME && host.chars().all(is_part);
+        let is_name = !host.is_empty() && host.len() <= MAX_NAME_LENGTH && host.chars().all(is_part);
         is_name.then(|| PeerAddress { host: host.into(), port }).ok_or_else(wrong)
     }
 }
@@ -64,7 +63,7 @@ impl fmt::Display for PeerAddress {
     }
 }
 
-/// The peers of a configuration.
+/// The value of the key `peers`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "OneOrMore")]
 pub struct PeerAddresses(Vec<PeerAddress>);
@@ -80,16 +79,16 @@ impl PeerAddresses {
     fn parse<'a>(texts: impl Iterator<Item = &'a str>) -> Result<PeerAddresses, String> {
         let texts = texts.map(str::trim).filter(|text| !text.is_empty());
         let peers = texts.map(str::parse).collect::<Result<Vec<PeerAddress>, String>>()?;
-        if peers.len() > MOST {
+        if peers.len() > MAX_PEERS {
             return Err(format!(
-                "{} peers listed; specify at most {MOST}, the others are discovered",
+                "{} peers listed; specify at most {MAX_PEERS}, the others are discovered",
                 peers.len()
             ));
         }
         Ok(PeerAddresses(peers))
     }
 
-    /// Whether they fit the store.
+    /// Fails if peers are configured for a store other than `gossip`.
     pub(super) fn check(&self, store: &StoreUrl) -> Result<(), String> {
         match store {
             StoreUrl::Sqlite(_) | StoreUrl::Etcd(_) | StoreUrl::Kubernetes(_) if !self.0.is_empty() => {
@@ -149,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_says_the_same_as_a_list() {
+    fn the_flag_and_the_list_give_the_same_peers() {
         #[derive(Deserialize)]
         struct File {
             peers: PeerAddresses,
@@ -158,7 +157,7 @@ mod tests {
         for text in ["peers = [\"n1\", \"192.0.2.2:9000\"]", "peers = \"n1,192.0.2.2:9000\""] {
             assert_eq!(toml::from_str::<File>(text).unwrap().peers, flag);
         }
-        let many = vec!["n1"; MOST + 1].join(",");
+        let many = vec!["n1"; MAX_PEERS + 1].join(",");
         assert!(many.parse::<PeerAddresses>().is_err());
         assert!(flag.check(&StoreUrl::Gossip).is_ok());
         let refused = flag.check(&"sqlite:///s.db".parse().unwrap()).unwrap_err();

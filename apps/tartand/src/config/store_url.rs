@@ -1,4 +1,4 @@
-//! Which store the configuration names.
+//! Parses the key `store`, and the keys that belong to individual stores.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -12,17 +12,17 @@ use tartan_store_etcd::{EtcdFiles, EtcdUrl};
 #[derive(Debug, Clone, serde::Deserialize)]
 #[serde(try_from = "String")]
 pub enum StoreUrl {
-    /// A file of this machine.
+    /// A local SQLite database file.
     Sqlite(PathBuf),
-    /// Servers across the network.
+    /// An etcd cluster.
     Etcd(EtcdUrl),
-    /// The API server of a Kubernetes cluster: that of a kubeconfig, or else the one that a pod is given.
+    /// The Kubernetes API server, with the path of a kubeconfig, or `None` for the pod's in-cluster configuration.
     Kubernetes(Option<PathBuf>),
-    /// The nodes themselves.
+    /// No external store: the nodes share the state by gossip.
     Gossip,
 }
 
-/// What etcd is reached by, beside its URL.
+/// The certificates and credentials for connecting to etcd.
 #[derive(Debug, Clone, Default, Args)]
 pub struct EtcdKeys {
     /// The PEM file with the CAs that signed etcd's certificates; setting it turns on TLS [default: none]
@@ -43,9 +43,9 @@ pub struct EtcdKeys {
 }
 
 impl StoreUrl {
-    /// Whether an agent that cannot reach the store is to go on and wait for it: what is across a network comes back,
-    /// and pods are to be deleted meanwhile; a file that cannot be opened will not mend itself.
-    pub fn is_waited_for(&self, error: &anyhow::Error) -> bool {
+    /// Returns true if the agent should start despite this store error, and keep retrying. An etcd server may come
+    /// back, and pods must be deletable in the meantime. A file that cannot be opened will not fix itself.
+    pub fn is_transient(&self, error: &anyhow::Error) -> bool {
         let mut causes = error.chain();
         matches!(self, StoreUrl::Etcd(_))
             && causes.any(|cause| {
@@ -54,7 +54,7 @@ impl StoreUrl {
             })
     }
 
-    /// Takes the kubeconfig that says where the API server is and who asks it.
+    /// Adds the kubeconfig to the store `kubernetes`. Fails if a kubeconfig is given for any other store.
     pub fn with_kubeconfig(self, kubeconfig: Option<PathBuf>) -> Result<StoreUrl, String> {
         match (self, kubeconfig) {
             (StoreUrl::Kubernetes(_), Some(file)) => Ok(StoreUrl::Kubernetes(Some(file))),
@@ -67,7 +67,7 @@ impl StoreUrl {
 }
 
 impl EtcdKeys {
-    /// These, and the others where these say nothing.
+    /// Fills the unset keys from `other`.
     pub fn or(self, other: EtcdKeys) -> EtcdKeys {
         EtcdKeys {
             etcd_ca: self.etcd_ca.or(other.etcd_ca),
@@ -78,7 +78,7 @@ impl EtcdKeys {
         }
     }
 
-    /// Whether they fit the store.
+    /// Fails if an etcd key is set for a store other than etcd.
     pub fn check(&self, store: &StoreUrl) -> Result<(), String> {
         let any = self.etcd_ca.is_some()
             || self.etcd_cert.is_some()
@@ -93,7 +93,7 @@ impl EtcdKeys {
         }
     }
 
-    /// The files as the store's driver wants them.
+    /// Converts the keys to the type that the etcd driver takes.
     pub fn files(&self) -> EtcdFiles {
         EtcdFiles {
             ca: self.etcd_ca.clone(),
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_kubernetes_is_reached_by_a_kubeconfig() {
+    fn only_the_kubernetes_store_accepts_a_kubeconfig() {
         let store = |text: &str| text.parse::<StoreUrl>().unwrap();
         let file = || Some(PathBuf::from("/etc/tartan/kubeconfig"));
         let in_cluster = store("kubernetes").with_kubeconfig(None);

@@ -1,9 +1,9 @@
-//! The node's conntrack table: its settings, how full it is, and the entries that previous owners of addresses have left.
+//! Manages the node's conntrack table: sets its sysctls, monitors its size, and deletes the entries of previous pods.
 
 mod owners;
 mod queue;
 mod sweeper;
-mod switches;
+mod sysctls;
 mod watermarks;
 
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use std::time::Instant;
 use tartan_dataplane::SysctlKey;
 
 pub(crate) use sweeper::Sweeper;
-pub(crate) use switches::Switches;
+pub(crate) use sysctls::ConntrackSysctls;
 use tartan_model::Code;
 
 use crate::kernel::{Needs, NodeKernel};
@@ -20,29 +20,28 @@ use crate::monitor::{Conditions, Context, Monitored, Samples};
 use crate::poll::PollSet;
 use crate::state::NodeState;
 
-/// The size of the conntrack table.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Usage {
     pub(crate) entries: u32,
-    /// 0 if there is no limit, or no conntrack.
+    /// Maximum number of conntrack entries. 0 if there is no limit, or no conntrack.
     pub(crate) limit: u32,
 }
 
 pub(crate) struct Conntrack {
-    pub(crate) switches: Switches,
+    pub(crate) sysctls: ConntrackSysctls,
     pub(crate) sweeper: Sweeper,
-    /// As of the last query or health check.
+    /// The table's size as of the last query or health check.
     pub(crate) usage: Usage,
 }
 
 impl Conntrack {
-    /// `watermarks` is a file that lasts until the host restarts, as conntrack's entries do.
+    /// The file `watermarks` records which stale entries were deleted. Like the entries, it must last until a reboot.
     ///
     /// # Errors
-    /// Fails if no descriptor can be opened.
+    /// Fails if an eventfd cannot be created.
     pub(crate) fn new(watermarks: Option<PathBuf>, now: Instant) -> anyhow::Result<Conntrack> {
         Ok(Conntrack {
-            switches: Switches::default(),
+            sysctls: ConntrackSysctls::default(),
             sweeper: Sweeper::new(watermarks, now)?,
             usage: Usage::default(),
         })
@@ -52,10 +51,10 @@ impl Conntrack {
         self.sweeper.register(polls);
     }
 
-    /// Reads what a query needs.
+    /// Reads the table's size and schedules a check of the sysctls, if a query needs them.
     pub(crate) fn refresh(&mut self, needs: Needs, kernel: &impl NodeKernel) {
         if needs.kernel || needs.denials {
-            self.switches.check_soon();
+            self.sysctls.check_soon();
         }
         if needs.kernel || needs.firewall {
             let read = |key| kernel.sysctl_value(&key).unwrap_or(0);
@@ -64,12 +63,12 @@ impl Conntrack {
         }
     }
 
-    /// Follows the World. Call this after each of its changes.
+    /// Updates the sysctls and schedules the deletion of stale entries. Call this after the cluster's state changes.
     pub(crate) fn settle(&mut self, state: &mut NodeState, kernel: &mut impl NodeKernel, now: Instant) {
         if state.world().local.in_sync() {
-            self.switches.settle(kernel, state.world(), now);
+            self.sysctls.settle(kernel, state.world(), now);
         }
-        self.sweeper.settle(state, kernel, self.switches.timed_since_us(), now);
+        self.sweeper.settle(state, kernel, self.sysctls.timed_since_us(), now);
     }
 }
 

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use tartan_model::{Mac, PodName};
 
-/// A hash of the latest pod at each address of a segment.
+/// The most recent pod at each address of a layer 2 segment, stored as a hash of its name and MAC address.
 #[derive(Default)]
 pub(super) struct Owners {
     latest: BTreeMap<IpAddr, u64>,
@@ -14,7 +14,7 @@ pub(super) struct Owners {
 }
 
 impl Owners {
-    /// Returns true if this pod was the latest at all of these addresses.
+    /// Returns true if this pod is the most recent owner of all of these addresses.
     pub(super) fn is_latest(&self, pod: &PodName, mac: Mac, addresses: &[IpAddr]) -> bool {
         let hash = self.hasher.hash_one((pod, mac));
         addresses.iter().all(|address| self.latest.get(address) == Some(&hash))
@@ -25,7 +25,7 @@ impl Owners {
         self.latest.extend(addresses.iter().map(|address| (*address, hash)));
     }
 
-    /// Returns true if the pod at an address can move.
+    /// Returns true if an address is known to belong to a segment, so that its pod may move to another node.
     pub(super) fn contains(&self, address: IpAddr) -> bool {
         self.latest.contains_key(&address)
     }

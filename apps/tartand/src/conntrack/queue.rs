@@ -1,4 +1,5 @@
-//! Runs sweeps of the conntrack table in a thread, one at a time, and collects the work for the next one meanwhile.
+//! Runs sweeps (passes over the conntrack table that delete stale entries) in a thread, one at a time. Work that
+//! arrives meanwhile is collected for the next sweep.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,17 +19,17 @@ use crate::kernel::NodeKernel;
 use crate::poll::PollSet;
 use crate::reply::error_chain;
 
-/// Sweeps that no pod waits for take at most 1/`TIME_SHARE` of a core, but are delayed by at most [`MAX_PAUSE`].
+/// Conntrack scans that no pod waits for use at most 1/`TIME_SHARE` of a CPU core, but wait at most [`MAX_PAUSE`].
 const TIME_SHARE: u32 = 20;
 const MAX_PAUSE: Duration = Duration::from_secs(5);
 
-/// A sweep, and what it achieves.
+/// A pass over the conntrack table that deletes stale entries (a sweep), and the facts to record once it succeeds.
 #[derive(Debug, Default)]
 pub(super) struct Job {
     pub(super) sweep: Sweep,
-    /// The addresses that have no entries afterwards.
+    /// The addresses that have no conntrack entries after the sweep.
     pub(super) emptied: BTreeSet<IpAddr>,
-    /// The creation time of each node's latest pod that it covers.
+    /// For each other node, the creation time of its newest pod that the sweep covers.
     pub(super) arrivals: BTreeMap<NodeId, u64>,
 }
 
@@ -43,14 +44,14 @@ impl Job {
     }
 }
 
-/// The surveyed addresses that still have entries, or the reason why the sweep failed.
+/// The addresses in the scanned address blocks that still have conntrack entries, or the reason why the sweep failed.
 pub(super) type Outcome = Result<BTreeSet<IpAddr>, String>;
 
 pub(super) struct SweepQueue {
     pub(super) next: Job,
     next_start: Instant,
-    /// Replaces `next_start` for a job that a DEL waits for.
-    appointed: Option<Instant>,
+    /// Overrides `next_start` for a job that a CNI DEL waits for.
+    scheduled_start: Option<Instant>,
     running: Option<(Job, Instant, Receiver<Outcome>)>,
     finished: Arc<EventFd>,
 }
@@ -59,25 +60,30 @@ impl SweepQueue {
     pub(super) fn new(now: Instant) -> anyhow::Result<SweepQueue> {
         let finished = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK);
         let finished = Arc::new(finished.context("cannot create an eventfd")?);
-        Ok(SweepQueue { next: Job::default(), next_start: now, appointed: None, running: None, finished })
+        Ok(SweepQueue {
+            next: Job::default(),
+            next_start: now,
+            scheduled_start: None,
+            running: None,
+            finished,
+        })
     }
 
     pub(super) fn register<'a>(&'a self, polls: &mut PollSet<'a>) {
         polls.tick_on(self.finished.as_fd());
-        polls.tick_at(self.is_ready().then_some(self.appointed.unwrap_or(self.next_start)));
+        polls.tick_at(self.is_ready().then_some(self.scheduled_start.unwrap_or(self.next_start)));
     }
 
-    /// Sets the start of the next job, unless it is set already or the job becomes urgent.
+    /// Sets the start time of the next job, unless one is already set. An urgent job still starts immediately.
     pub(super) fn start_at(&mut self, time: Instant) {
-        self.appointed.get_or_insert(time);
+        self.scheduled_start.get_or_insert(time);
     }
 
-    /// Returns the running job and the next one.
     pub(super) fn jobs(&self) -> impl Iterator<Item = &Job> {
         self.running.iter().map(|(job, ..)| job).chain([&self.next])
     }
 
-    /// Records that an address may get new entries, so that no job empties it.
+    /// Records that an address may get new entries, so that no pending job reports it as empty.
     pub(super) fn note_in_use(&mut self, address: IpAddr) {
         for job in self.running.iter_mut().map(|(job, ..)| job).chain([&mut self.next]) {
             job.emptied.remove(&address);
@@ -96,25 +102,25 @@ impl SweepQueue {
         now: Instant,
     ) -> Option<(Job, Outcome)> {
         if let Some((_, started, receiver)) = &self.running {
-            // The thread writes the descriptor last, and reading it fails until then.
+            // The thread signals the eventfd after sending its result. Until then, this read fails.
             self.finished.read().ok()?;
             let outcome = receiver.try_recv().unwrap_or_else(|error| Err(error.to_string()));
             let pause = now.saturating_duration_since(*started) * TIME_SHARE;
             self.next_start = now + if outcome.is_ok() { pause.min(MAX_PAUSE) } else { MAX_PAUSE };
             return self.running.take().map(|(job, ..)| (job, outcome));
         }
-        if !self.is_ready() || !is_urgent && now < self.appointed.unwrap_or(self.next_start) {
+        if !self.is_ready() || !is_urgent && now < self.scheduled_start.unwrap_or(self.next_start) {
             return None;
         }
         let job = std::mem::take(&mut self.next);
-        self.appointed = None;
-        // The sysctl is missing while the kernel's module is not loaded.
+        self.scheduled_start = None;
+        // Skip the sweep if the table is empty. The sysctl is missing while `nf_conntrack` is not loaded.
         if kernel.sysctl_value(&SysctlKey::ConntrackCount).is_none_or(|count| count == 0) {
             return Some((job, Ok(BTreeSet::new())));
         }
         let (sweep, finished, (sender, receiver)) = (job.sweep.clone(), self.finished.clone(), channel());
         let run = move || {
-            // Both fail only if the agent is stopping.
+            // The send and the write fail only if the agent is stopping.
             sender.send(sweep.run().map_err(|error| error_chain(&error))).ok();
             finished.write(1).ok();
         };

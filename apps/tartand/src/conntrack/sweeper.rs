@@ -1,7 +1,8 @@
-//! Deletes the conntrack entries that are older than the owner of one of their addresses, so that no pod inherits a flow.
+//! Deletes conntrack entries that predate the current owner of their address, so that no pod inherits a previous pod's
+//! connections.
 //!
-//! A sweep reads the whole table, so a new pod waits for one only if its address may still have entries.
-//! docs/decisions/0038-flows-belong-to-pods.md explains the design.
+//! Each deletion pass (a sweep) reads the whole table, so a new pod waits for one only if its address may still have
+//! entries. docs/decisions/0038-flows-belong-to-pods.md explains the design.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,31 +22,31 @@ use crate::kernel::NodeKernel;
 use crate::poll::PollSet;
 use crate::state::{Arrival, NodeState, unix_micros};
 
-/// A sweep of this many entries takes about 15 ms.
+/// Number of conntrack entries from which a CNI DEL waits for their cleanup. Scanning this many takes about 15 ms.
 const LARGE_TABLE: u32 = 5_000;
-/// When a link goes down, masquerading makes the kernel walk the table, without letting other threads run. A sweep on a second
-/// processor at the same time would delay new pods.
+/// Delay between a CNI DEL and the deletion of its conntrack entries. When a link goes down, masquerading makes the
+/// kernel scan the conntrack table without yielding the CPU. A simultaneous scan on a second CPU would delay new pods.
 const KERNEL_CLEANUP: Duration = Duration::from_millis(100);
 
 pub(crate) struct Sweeper {
     queue: SweepQueue,
-    /// True if a pod waits for the next sweep, or may soon.
+    /// True if a pod waits for the next sweep (a pass that deletes stale conntrack entries), or may soon.
     is_urgent: bool,
-    /// The reason why the last sweep failed.
     failure: Option<String>,
-    /// This node's blocks in which only `suspects` and the addresses of local pods can have entries.
+    /// This node's address blocks that have been scanned. In them, only `suspects` and local pods' addresses can have
+    /// conntrack entries.
     surveyed: BTreeSet<Cidr>,
     suspects: BTreeSet<IpAddr>,
-    /// The addresses that the last sweep has emptied, also outside these blocks.
+    /// The addresses whose entries the last sweep deleted, including addresses outside the `surveyed` blocks.
     emptied: BTreeSet<IpAddr>,
-    /// The addresses that new pods on bridges wait for, each with the time at which its pod was added.
+    /// The addresses of new bridged pods that wait for a conntrack cleanup, each with its pod's creation time.
     awaited: BTreeMap<IpAddr, u64>,
     owners: Owners,
-    /// New pods whose node is not known to own their addresses yet.
+    /// New remote pods whose node is not yet known to own their addresses.
     unverified: Vec<Arrival>,
     watermarks: Watermarks,
     has_caught_up: bool,
-    /// Pods from before this time were admitted by an earlier agent.
+    /// This agent's start time, in milliseconds since 1970. Older pods were added by a previous agent.
     started_ms: u64,
 }
 
@@ -112,19 +113,20 @@ impl Sweeper {
             Some(reason) if state.world().networks.iter().any(|network| network.policy) => {
                 return Poll::Ready(Err(reason.clone()));
             }
-            // A kernel can have conntrack without its netlink interface, which policy needs anyway.
+            // Deletion may fail because conntrack has no netlink interface. That is harmless without network policy.
             Some(_) => {}
         }
         if can_move {
             self.owners.record(pod, *mac, addresses);
         }
-        // Without policy, entries that a bridge has created for the unused address can wait.
+        // Without policy, entries that bridged traffic created for the unused address can be deleted in the background.
         let cutoff = Cutoff { before_us: unix_micros(), includes_untimed: false };
         endpoint.addresses.iter().for_each(|address| self.hand_over(*address, Some(cutoff)));
         Poll::Ready(Ok(()))
     }
 
-    /// Returns true once the next pod at a deleted pod's addresses would not wait long. In a large table that takes a sweep.
+    /// Returns true once a CNI DEL may be answered. If the table is large, the DEL waits until its conntrack entries
+    /// are deleted, so that the next pod with these addresses does not have to.
     pub(crate) fn has_released(
         &mut self,
         addresses: &[IpAddr],
@@ -150,21 +152,21 @@ impl Sweeper {
         is_empty && !self.is_covered(address)
     }
 
-    /// Returns true if the running or the next sweep empties or surveys an address.
+    /// Returns true if the running or the next conntrack cleanup deletes or scans the entries of an address.
     fn is_covered(&self, address: IpAddr) -> bool {
         self.queue.jobs().any(|job| {
             job.emptied.contains(&address) || job.sweep.surveyed.iter().any(|block| block.contains(address))
         })
     }
 
-    /// Has the next sweep delete all present entries of an address.
+    /// Makes the next pass over the conntrack table delete all current entries of an address.
     fn empty(&mut self, address: IpAddr) {
         let next = &mut self.queue.next;
         next.sweep.stale.insert(address, Cutoff { before_us: unix_micros(), includes_untimed: true });
         next.emptied.insert(address);
     }
 
-    /// Records that an address has a new owner, and has the next sweep delete the entries before `cutoff`.
+    /// Records that an address has a new owner, and schedules the deletion of its entries from before `cutoff`.
     fn hand_over(&mut self, address: IpAddr, cutoff: Option<Cutoff>) {
         self.emptied.remove(&address);
         self.awaited.remove(&address);
@@ -172,7 +174,8 @@ impl Sweeper {
         self.queue.next.sweep.stale.extend(cutoff.map(|cutoff| (address, cutoff)));
     }
 
-    /// `timed_since_us` is the time from which all new entries have timestamps.
+    /// Processes changes of address ownership, and starts a conntrack cleanup if one is due. `timed_since_us` is the
+    /// time since which all new entries have timestamps.
     pub(super) fn settle(
         &mut self,
         state: &mut NodeState,
@@ -199,7 +202,7 @@ impl Sweeper {
     fn take_handovers(&mut self, state: &mut NodeState) {
         let handovers = state.take_handovers();
         for address in handovers.released {
-            // The pod may be moving to another node, so the next owner decides.
+            // In a layer 2 segment the pod may be moving to another node: keep its entries until the owner is known.
             if self.owners.contains(address) {
                 self.suspects.insert(address);
             } else {
@@ -209,7 +212,8 @@ impl Sweeper {
         self.unverified.extend(handovers.arrivals);
     }
 
-    /// Surveys the blocks that this node has gained. Their addresses may have belonged to another node's pods.
+    /// Schedules a scan of the blocks that this node has newly claimed. Their addresses may have belonged to another
+    /// node's pods.
     fn follow_blocks(&mut self, own: &BTreeSet<Cidr>) {
         if !self.surveyed.is_subset(own) {
             self.surveyed.retain(|block| own.contains(block));
@@ -221,7 +225,7 @@ impl Sweeper {
         self.queue.next.sweep.surveyed.extend(new);
     }
 
-    /// Finds the pods that other nodes have added while no agent ran here.
+    /// Finds the pods that other nodes added while this node's agent was down.
     fn catch_up(&mut self, world: &World, own: &BTreeSet<Cidr>) {
         self.has_caught_up = true;
         let previous = self.watermarks.previous();
@@ -265,7 +269,7 @@ impl Sweeper {
         let mac = world.workloads.published_at(&node, key).and_then(|it| it.mac);
         let has_moved = mac.is_some_and(|mac| self.owners.is_latest(pod.pod, mac, &pod.addresses));
         mac.inspect(|mac| self.owners.record(pod.pod, *mac, &pod.addresses));
-        // Earlier releases do not publish when a pod got its address.
+        // `since_ms` is 0 if the other node runs an older release that does not publish it.
         let cutoff = (since_ms > 0 && !has_moved).then_some(cutoff);
         for address in pod.addresses {
             self.hand_over(address, cutoff);
@@ -279,7 +283,7 @@ impl Sweeper {
         while let Some((job, outcome)) =
             self.queue.poll(kernel, self.is_urgent && self.failure.is_none(), now)
         {
-            // A pod that still waits asks again.
+            // Only a scan of new blocks stays urgent. A pod that is still waiting sets the flag again in `admit`.
             self.is_urgent = !self.queue.next.sweep.surveyed.is_empty();
             self.finish(job, outcome, state);
         }

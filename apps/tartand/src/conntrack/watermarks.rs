@@ -1,5 +1,7 @@
-//! Remembers up to which pod of each other node the conntrack table has been swept, so that a restarted agent knows which
-//! addresses changed their owner while it was down. Each node's times come from its own clock.
+//! Stores, for each other node, the creation time of its newest pod whose stale conntrack entries have been deleted.
+//!
+//! A restarted agent uses these times to find the addresses that changed owner while it was down. Each node's times
+//! come from that node's clock.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -26,7 +28,7 @@ impl Watermarks {
         Watermarks { file, newest: BTreeMap::new(), is_saved: false, next_save: now }
     }
 
-    /// Returns what the previous agent has saved, or `None` if no agent has since the host started.
+    /// Returns the times that the previous agent saved, or `None` if none were saved since the host booted.
     pub(super) fn previous(&self) -> Option<BTreeMap<NodeId, u64>> {
         serde_json::from_slice(&fs::read(self.file.as_ref()?).ok()?).ok()
     }

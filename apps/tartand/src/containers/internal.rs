@@ -1,4 +1,4 @@
-//! The subnets of Docker's internal networks. Their containers must reach nothing else, so the name server does not answer them.
+//! The subnets of Docker's internal networks. The DNS server ignores their containers, which must stay isolated.
 
 use std::net::IpAddr;
 use std::sync::{Arc, PoisonError, RwLock};

@@ -1,4 +1,5 @@
-//! Containers that run without Kubernetes: Docker's network driver, and what Docker and podman say of their containers.
+//! Support for containers outside Kubernetes: the network driver for Docker, and the clients that read container
+//! details from Docker and podman.
 
 mod docker;
 mod internal;
@@ -28,31 +29,28 @@ pub use internal::InternalSubnets;
 use podman::Podman;
 pub use resolvers::ChosenResolvers;
 
-/// dockerd starts containers at once, and waits for each answer.
+/// The HTTP limits of the driver's socket. dockerd starts many containers concurrently, and waits for each answer.
 const LIMITS: Limits = Limits { connections: 64, time: Duration::from_secs(20), body: 1 << 20 };
 
-/// Serves container engines and asks them, with threads of its own. They end when this is dropped.
+/// The threads that serve and query the container engines. They end when this is dropped.
 pub struct Containers {
     podman: Podman,
     internal: InternalSubnets,
     docker: Arc<Shared>,
     _driver: Serving,
-    /// The watcher of Docker ends when nobody can send any more.
+    /// Dropping this sender stops the Docker watcher.
     _running: Sender<Infallible>,
 }
 
 impl Drop for Containers {
-    /// The watcher's thread ends later, and an agent that restarts in the same process binds the same ports.
+    /// Releases the published ports without waiting for the watcher to end, because a restarted agent must bind them.
     fn drop(&mut self) {
         self.docker.release_ports();
     }
 }
 
 impl Containers {
-    /// Serves Docker at `docker.sock` in the run folder, and asks the engines that are configured.
-    ///
-    /// # Errors
-    /// When the socket cannot be made, or there is no thread to be had.
+    /// Starts Docker's driver on `docker.sock` in the run directory, and starts to query the configured engines.
     pub fn start(
         config: &ContainerConfig,
         run_dir: &Path,
@@ -63,10 +61,8 @@ impl Containers {
         Containers::start_on(netns::current()?, config, run_dir, state_dir, inbox, metrics)
     }
 
-    /// Starts for the node whose own network namespace is given: interfaces of Docker's containers are made there.
-    ///
-    /// # Errors
-    /// When the socket cannot be made, or there is no thread to be had.
+    /// Starts the driver and the clients. `netns` is the node's network namespace, in which the interfaces of Docker's
+    /// containers are created.
     pub fn start_on(
         netns: OwnedFd,
         config: &ContainerConfig,
@@ -104,22 +100,21 @@ impl Containers {
         self.podman.resolvers.clone()
     }
 
-    /// Makes no more networks in Docker, as somebody is about to remove them. Waits until none is being made.
+    /// Stops creating Docker networks, because they are about to be removed. Waits for a creation that is in progress.
     pub fn stop_making_networks(&self) {
         self.docker.stop_making_networks();
     }
 
-    /// The subnets of Docker's internal networks.
     pub fn internal_subnets(&self) -> InternalSubnets {
         self.internal.clone()
     }
 
-    /// Whether podman can be asked for labels.
+    /// Returns true if podman's socket exists, so that container labels can be fetched.
     pub(crate) fn has_podman(&self) -> bool {
         self.podman.is_there()
     }
 
-    /// Asks podman for the labels of a container that was just added, and tells the event loop.
+    /// Fetches the labels of a new container from podman in the background, and sends them to the event loop.
     pub(crate) fn learn_labels(&self, key: AttachmentKey) {
         self.podman.learn(key);
     }

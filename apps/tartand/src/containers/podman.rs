@@ -1,5 +1,5 @@
-//! Labels of podman's containers. podman tells its netavark plugin none, and answers no question about a container before the
-//! plugin has done its work.
+//! Fetches the labels of podman's containers. podman does not pass labels to its netavark plugin, and does not answer
+//! requests about a container until the plugin has finished.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -21,17 +21,17 @@ use crate::pods::{PodRequest, RuntimeReport};
 use crate::query::View;
 use crate::reply::error_chain;
 
-/// How long podman may take: a container that is being started is not answered about.
-const TIME: Duration = Duration::from_secs(30);
-/// How long to wait before it is asked again.
-const PAUSE: Duration = Duration::from_secs(1);
-/// How long the event loop may take. It runs only some time after the first threads.
-const PATIENCE: Duration = Duration::from_secs(25);
+/// Timeout for a request to podman. It is long, because podman does not answer while it is starting the container.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Delay before a failed request to podman is retried.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum time to wait for the event loop, which starts some time after these threads.
+const LOOP_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// Asks podman, each time in a thread of its own.
+/// A client for podman that runs each lookup in a separate thread.
 #[derive(Clone)]
 pub(super) struct Podman {
-    /// None: podman is not asked.
+    /// podman's socket, or `None` if lookups are disabled.
     socket: Option<PathBuf>,
     inbox: Inbox,
     pub(super) resolvers: ChosenResolvers,
@@ -42,12 +42,12 @@ impl Podman {
         Podman { socket, inbox, resolvers: ChosenResolvers::default() }
     }
 
-    /// Whether there is a socket. systemd starts podman's service for whoever connects to it, so nobody does without a question.
+    /// Returns true if podman's socket exists. Does not connect, because systemd would then start podman's service.
     pub(super) fn is_there(&self) -> bool {
         self.socket.as_ref().is_some_and(|socket| socket.exists())
     }
 
-    /// Learns the labels that an earlier agent did not, and the name servers of all containers.
+    /// Starts a thread that fetches the labels that the previous agent missed, and all containers' name servers.
     pub(super) fn resume(&self) {
         let podman = self.clone();
         start(move || {
@@ -66,14 +66,14 @@ impl Podman {
         });
     }
 
-    /// Learns the labels of a container.
+    /// Fetches a container's labels in the background.
     pub(super) fn learn(&self, key: AttachmentKey) {
         let podman = self.clone();
-        start(move || podman.tell(&key));
+        start(move || podman.fetch_labels(&key));
     }
 
-    /// Tells the event loop the labels of a container as soon as podman does.
-    fn tell(&self, key: &AttachmentKey) {
+    /// Fetches a container's labels and sends them to the event loop. Retries for as long as the container exists.
+    fn fetch_labels(&self, key: &AttachmentKey) {
         let mut has_failed = false;
         loop {
             let wanted = key.clone();
@@ -96,16 +96,16 @@ impl Podman {
                     has_failed = true;
                 }
             }
-            thread::sleep(PAUSE);
+            thread::sleep(RETRY_INTERVAL);
         }
     }
 
-    /// Records a container's name servers, and returns its labels. There are none if podman has no socket, or does not know the
-    /// container, as one of another storage folder.
+    /// Records a container's name servers, and returns its labels. Returns no labels if podman has no socket or does
+    /// not know the container, for example because it uses another storage directory.
     fn inspect(&self, key: &AttachmentKey) -> Result<BTreeMap<String, String>, EngineError> {
         let Some(socket) = &self.socket else { return Ok(BTreeMap::new()) };
         let path = format!("/v4.0.0/libpod/containers/{}/json", key.container);
-        let container = match Engine::new(socket).get(&path, TIME) {
+        let container = match Engine::new(socket).get(&path, REQUEST_TIMEOUT) {
             Err(EngineError::Absent { .. } | EngineError::Refused { status: 404, .. }) => Value::Null,
             container => container?,
         };
@@ -117,10 +117,10 @@ impl Podman {
         Ok(valid_labels(labels.filter_map(text).collect()))
     }
 
-    /// Asks the event loop until it answers; None if the agent ends.
+    /// Queries the event loop, and retries after a timeout. Returns `None` if the agent is stopping.
     fn ask<T: Send + 'static>(&self, answer: impl Fn(&View<'_>) -> T + Clone + Send + 'static) -> Option<T> {
         loop {
-            match self.inbox.ask(Needs::NOTHING, PATIENCE, answer.clone()) {
+            match self.inbox.ask(Needs::NOTHING, LOOP_TIMEOUT, answer.clone()) {
                 Ok(answer) => return Some(answer),
                 Err(failure) if failure.code == FailureCode::TryAgain => {}
                 Err(_) => return None,
@@ -133,7 +133,7 @@ impl Podman {
     }
 }
 
-/// What is known of a container whose labels are not; None if they are, or it is gone.
+/// Returns the description of a container that still waits for its labels. Returns `None` if it has them, or is gone.
 fn awaited(view: &View<'_>, key: &AttachmentKey) -> Option<Description> {
     let endpoint = &view.state.world().workloads.endpoint(key)?.endpoint;
     let container = endpoint.container.as_ref().filter(|container| container.awaits_labels)?;

@@ -1,5 +1,5 @@
-//! The name servers that users have chosen for containers in Docker or podman. Tartan's name server takes their place in the
-//! containers, and so must forward to them.
+//! The name servers that users have chosen for containers in Docker or podman. Tartan's name server takes their place
+//! in the containers, and so must forward to them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,7 +13,8 @@ use tracing::warn;
 
 use crate::containers::DaemonSettings;
 
-/// podman's configuration. The last file that has a key decides, and the files of the directory come last (containers.conf(5)).
+/// podman's configuration files. The last file that sets a key wins, and the files in [`PODMAN_DIRECTORY`] are read
+/// last (containers.conf(5)).
 const PODMAN_CONFIGS: [&str; 2] = ["usr/share/containers/containers.conf", "etc/containers/containers.conf"];
 const PODMAN_DIRECTORY: &str = "etc/containers/containers.conf.d";
 
@@ -25,7 +26,7 @@ pub struct ChosenResolvers(Arc<RwLock<Lists>>);
 struct Lists {
     docker: Vec<IpAddr>,
     podman: Vec<IpAddr>,
-    /// The servers of podman's containers with `--dns`. Docker itself forwards for its containers with that option.
+    /// The servers of podman's containers that were started with `--dns`. Docker handles that option itself.
     containers: BTreeMap<ContainerId, Vec<IpAddr>>,
 }
 
@@ -46,7 +47,8 @@ impl ChosenResolvers {
         }
     }
 
-    /// Reads the runtimes' files again, and forgets the containers that do not exist. `record` is a file that outlives the agent.
+    /// Rereads the runtimes' configuration files, and forgets containers that no longer exist. `record` is the file
+    /// that remembers which of Docker's servers were copied from the host.
     pub(crate) fn refresh(
         &self,
         root: &Path,
@@ -76,8 +78,9 @@ fn without_own(mut servers: Vec<IpAddr>) -> Vec<IpAddr> {
     servers
 }
 
-/// Returns true if Docker's servers are those that `tartan init` copied from the host. Containers then keep following the host
-/// when its resolvers change, so the list is recorded while the two are still equal.
+/// Returns true if `tartan init` copied Docker's servers from the host. Containers must then follow later changes of
+/// the host's resolvers. To recognize the copy after such a change, the list is saved in `record` while it still
+/// matches the host's.
 fn is_copy_of_host(servers: &[IpAddr], host: &[IpAddr], record: &Path) -> bool {
     let text: String = servers.iter().map(|server| format!("{server}\n")).collect();
     if servers.is_empty() || fs::read_to_string(record).is_ok_and(|recorded| recorded == text) {

@@ -1,4 +1,4 @@
-//! The static key by which other nodes know this one.
+//! The node's static key, which identifies it to other nodes in handshakes.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -12,10 +12,10 @@ use crate::node::random;
 
 const KEY: &str = "sleeve.key";
 
-/// Reads the node's static key, or makes one.
+/// Reads the node's static key, or generates and saves one if the file is missing.
 ///
 /// # Errors
-/// When it cannot be read or written.
+/// Fails if the file cannot be read or written, or does not contain a valid key.
 pub(crate) fn identity(state_dir: &Path) -> anyhow::Result<Identity> {
     let path = state_dir.join(KEY);
     match fs::read(&path).map(Zeroizing::new) {
@@ -51,6 +51,6 @@ mod tests {
         let mode = fs::metadata(folder.path().join(KEY)).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         fs::write(folder.path().join(KEY), "short").unwrap();
-        assert!(identity(folder.path()).is_err(), "peers would not know another key");
+        assert!(identity(folder.path()).is_err(), "an invalid key must not be replaced");
     }
 }

@@ -1,4 +1,4 @@
-//! The password file of this node: people or Kubernetes write it, and nothing notifies the agent of a new password.
+//! Reads this node's password file. Callers poll it, because users and Kubernetes change it without notification.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
@@ -9,7 +9,7 @@ use tartan_handshake::PasswordFile;
 use tracing::{info, warn};
 use zeroize::Zeroizing;
 
-/// The passwords as they were last read.
+/// The last valid contents of the password file, and the error of the latest read if it failed.
 #[derive(Debug)]
 pub(crate) struct Passwords {
     path: PathBuf,
@@ -18,7 +18,7 @@ pub(crate) struct Passwords {
 }
 
 impl Passwords {
-    /// Nothing is read yet.
+    /// Creates an empty state. The file is not read until [`Passwords::read`] is called.
     pub(crate) fn new(path: PathBuf) -> Passwords {
         Passwords { path, known: None, failure: None }
     }
@@ -40,12 +40,12 @@ impl Passwords {
         })
     }
 
-    /// Why the file could not be used when it was last read.
+    /// Returns the error of the latest read, if it failed.
     pub(crate) fn failure(&self) -> Option<&str> {
         self.failure.as_deref()
     }
 
-    /// Reads the file. If it cannot be used any more, the last passwords stay: it may be about to be replaced.
+    /// Reads the file. If it is missing or invalid, as during a replacement, the previous passwords stay in use.
     pub(crate) fn read(&mut self) {
         let failure = match read(&self.path) {
             Ok(file) => {
@@ -70,7 +70,7 @@ impl Passwords {
 }
 
 fn how_to_create(path: &Path) -> String {
-    // The kubelet sets this in every pod.
+    // The kubelet sets this variable in every pod.
     if std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() {
         return "create the Secret: tartan encryption password ./password; kubectl --namespace tartan-system create secret \
                 generic encryption --from-file=./password"
@@ -83,7 +83,7 @@ fn how_to_create(path: &Path) -> String {
 }
 
 fn read(path: &Path) -> Result<PasswordFile, String> {
-    // Enough to see that the file is too long.
+    // Read one byte more than the limit, to detect a file that is too long.
     let longest = PasswordFile::MAX + 1;
     let mut text = Zeroizing::new(Vec::with_capacity(longest));
     let read: io::Result<usize> =
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_passwords_stay_until_there_are_others() {
+    fn previous_passwords_stay_in_use_while_the_file_is_invalid() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("password");
         let mut passwords = Passwords::new(path.clone());

@@ -1,4 +1,5 @@
-//! Moves conntrack's events and denied packets into the flow log, in steps that are too short to delay a pod's start.
+//! Records conntrack events and denied packets in the flow log. The work is split into short steps, so that it does not
+//! delay the start of a pod.
 
 use std::cell::RefCell;
 use std::net::IpAddr;
@@ -19,18 +20,18 @@ use crate::kernel::NodeKernel;
 use crate::poll::PollSet;
 use crate::state::unix_micros;
 
-/// While events arrive, they are read at this interval. Waking the agent for each would slow down every connection.
+/// Interval at which events are read under load. Waking the agent for each event would slow down every connection.
 const READ_INTERVAL: Duration = Duration::from_millis(10);
-/// The time after which one step evaluates no more policies and reads no more ended connections.
+/// Time limit for evaluating policies in one step of the flow recorder, and for reading ended connections in one step.
 const STEP_TIME: Duration = Duration::from_millis(1);
-/// This many new connections are described in each step, even if the agent has lost its time to other processes.
+/// Number of new connections that each step evaluates even if its time is up, as when the agent was preempted.
 const MIN_DESCRIBED_PER_STEP: usize = 16;
 /// Maximum number of new connections in one step. It exceeds what the socket's buffer holds.
 const MAX_STARTED_PER_STEP: usize = 8_192;
 /// Minimum time between two searches for the counters of connections whose events were lost.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What a thread needs to read the connections that conntrack still has.
+/// The data that another thread needs to list the logged connections that are still in the conntrack table.
 #[derive(Clone)]
 pub(crate) struct Source {
     pub(crate) table: ConnectionTable,
@@ -53,11 +54,11 @@ fn has_logged_end(ranges: &[Cidr], ends: [IpAddr; 2]) -> bool {
 pub(crate) struct Recorder {
     events: ConnectionEvents,
     ranges: Vec<Cidr>,
-    /// Queries have shared access to the agent, and add descriptions.
+    /// The logged flows. In a `RefCell`, because queries add descriptions but have only shared access to the agent.
     store: RefCell<FlowStore>,
-    /// The last time at which no event about a new connection was waiting.
+    /// The last time at which the queue of new-connection events was empty, in microseconds since the Unix epoch.
     drained_us: u64,
-    /// The time of the next step, or `None` if the last one found nothing.
+    /// The time of the next step, or `None` if the last step found no events.
     next_step: Option<Instant>,
     has_backlog: bool,
     losses: RefCell<Losses>,
@@ -93,7 +94,7 @@ impl Recorder {
         })
     }
 
-    /// Takes note that the World has changed.
+    /// Updates the logged ranges and invalidates cached descriptions, after the cluster's state has changed.
     pub(super) fn follow(&mut self, kernel: &impl NodeKernel, ranges: Vec<Cidr>) {
         self.ranges = ranges;
         self.events.table.cached_bytes = kernel.cached_bytes();
@@ -116,7 +117,8 @@ impl Recorder {
         }
     }
 
-    /// Describes the connections that have begun. Those for which there is no time are described when they are needed.
+    /// Reads the events of new connections, and describes as many as time allows. The others are described on demand.
+    /// Returns true if there was an event.
     fn read_started(&mut self, world: &World) -> bool {
         let (store, deadline) = (self.store.get_mut(), Instant::now() + STEP_TIME);
         for count in 0..MAX_STARTED_PER_STEP {
@@ -190,7 +192,7 @@ impl Recorder {
         self.store.borrow().snapshot(query, tracked, unix_micros())
     }
 
-    /// Describes connections from the end of a list for the time of one step, and removes them from it.
+    /// Pops connections from `keys` and describes them, until the list is empty or [`STEP_TIME`] has passed.
     pub(crate) fn describe(
         &self,
         world: &World,
@@ -211,7 +213,8 @@ impl Recorder {
         self.events.lost()
     }
 
-    /// Returns what was lost in a query's period. `uncounted` are the packets whose bytes the flow cache could not count.
+    /// Returns the losses within a query's period. `uncounted` is the number of packets whose bytes the flow cache
+    /// could not count.
     pub(crate) fn lost(
         &self,
         query: &FlowQuery,
@@ -224,7 +227,7 @@ impl Recorder {
     }
 }
 
-/// Packets without a direction belong to no connection.
+/// Sums the counters of denied packets, except those without a direction, whose packets belong to no connection.
 fn count_denials(counters: &[(Option<Direction>, u64)]) -> u64 {
     counters.iter().filter(|(direction, _)| direction.is_some()).map(|(_, packets)| packets).sum()
 }

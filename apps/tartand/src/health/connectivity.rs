@@ -1,4 +1,4 @@
-//! `tartan check connectivity`: probes every path to the peers at once, on the thread that was asked.
+//! `tartan check connectivity`: probes all paths to the peers in parallel, in the request's thread.
 
 use std::time::{Duration, Instant};
 
@@ -10,14 +10,14 @@ use tartan_kernel::EchoSockets;
 use tartan_model::{NodeId, NodeName};
 use tartan_probe::{CheckResult, ConnectivityCheck, ProbeTarget};
 
-use crate::health::{millis, replies, send, words};
+use crate::health::{messages, millis, replies, send};
 use crate::node::random_u64;
 use crate::reply::failure;
 
-/// How long a check may take: less than its client waits.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Maximum duration of a check. It must be shorter than the client's timeout.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The paths to these peers, or to all.
+/// Returns the probe targets for these peers, or for all peers if the list is empty.
 pub(crate) fn targets(world: &World, peers: &[NodeName]) -> Result<Vec<(NodeName, ProbeTarget)>, Failure> {
     let is_known = |name: &&NodeName| world.peers.iter().any(|peer| peer.name == **name);
     if let Some(unknown) = peers.iter().find(|name| !is_known(name)) {
@@ -42,9 +42,9 @@ pub(crate) fn check(targets: Vec<(NodeName, ProbeTarget)>) -> Result<Vec<CheckRe
     })?;
     let mut check = ConnectivityCheck::new(targets);
     let start = Instant::now();
-    while !check.is_done() && start.elapsed() < PATIENCE {
+    while !check.is_done() && start.elapsed() < CHECK_TIMEOUT {
         for probe in check.tick(start.elapsed(), &mut random_u64) {
-            // One that cannot be sent gets no answer.
+            // A probe that cannot be sent counts as lost.
             check.sent(&probe, start.elapsed());
             let _ = send(&sockets, &probe, id);
         }
@@ -53,40 +53,40 @@ pub(crate) fn check(targets: Vec<(NodeName, ProbeTarget)>) -> Result<Vec<CheckRe
     Ok(check.into_rows())
 }
 
-/// Takes answers until the next probes are due.
+/// Receives replies until the next probes are due.
 fn wait_for_answers(check: &mut ConnectivityCheck<NodeName>, sockets: &EchoSockets, start: Instant) {
     let mut due = Duration::MAX;
     loop {
-        // An answer may call for the next probes.
+        // A reply can make the next probes due earlier.
         due = due.min(check.due(start.elapsed()));
         let left = due.saturating_sub(start.elapsed());
         if left.is_zero() || check.is_done() {
             return;
         }
         let mut fds: Vec<PollFd<'_>> = sockets.fds().map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
-        // An interrupted wait looks once too often, which is harmless.
+        // An interrupted `poll` only causes an extra iteration.
         let _ = poll(&mut fds, PollTimeout::try_from(left.as_millis() + 1).unwrap_or(PollTimeout::MAX));
         replies(sockets, start).for_each(|(reply, at)| check.answered(reply, at));
     }
 }
 
-/// Returns the row of a measured path.
+/// Converts the probe results of a path into an output row.
 pub(crate) fn row(world: &World, peer: Option<&NodeId>, found: CheckResult<NodeName>) -> CheckRow {
     let is_lossy = found.is_lossy();
     let CheckResult { whose, target, small, full, sent, lost, path_mtu, host_answers } = found;
     let loss = (sent > 0).then(|| f64::from(lost) / f64::from(sent));
     let silence = || {
-        let carrier = peer.and_then(|peer| words::carrier(world, peer, &target.network, target.path));
+        let carrier = peer.and_then(|peer| messages::carrier(world, peer, &target.network, target.path));
         format!(
             "no answer {}{}",
-            words::way(target.path),
-            words::cause_of_silence(target.path, carrier, host_answers)
+            messages::path_phrase(target.path),
+            messages::cause_of_silence(target.path, carrier, host_answers)
         )
     };
     let reason = match (small, full) {
         (Some(_), None) => Some(format!(
             "large packets are lost: {}",
-            words::narrow_link(world, &target.network, target.full, path_mtu)
+            messages::describe_mtu_problem(world, &target.network, target.full, path_mtu)
         )),
         (Some(_), Some(_)) => {
             is_lossy.then(|| format!("{lost} of {sent} probes are lost; check the links between the nodes"))

@@ -1,12 +1,13 @@
-//! Probes of the paths to other nodes: sends what the engine of `core/probe` wants, and hands it the answers.
+//! Probes the paths to other nodes: sends the probes that the engine in `core/probe` schedules, and passes it the
+//! replies.
 
 mod connectivity;
+mod messages;
 mod monitor;
 mod peer_log;
 mod peer_paths;
 mod publisher;
 mod unreachable;
-mod words;
 
 use std::collections::HashMap;
 use std::io;
@@ -22,25 +23,25 @@ use tartan_probe::{
 use tracing::{debug, warn};
 
 pub(crate) use connectivity::{check, row, targets};
+pub(crate) use messages::{describe, millis};
 use peer_log::PeerLog;
 use peer_paths::PeerPaths;
 pub(crate) use publisher::HealthPublisher;
 use unreachable::Unreachable;
-pub(crate) use words::{describe, millis};
 
 use crate::kernel::{KernelSync, NodeKernel};
 use crate::node::random_u64;
 use crate::poll::PollSet;
 use crate::state::NodeState;
 
-/// The engine with its sockets.
+/// The probe engine and its sockets.
 pub(crate) struct Prober {
     engine: Engine,
-    /// None where there are none to be had, or none are wanted.
+    /// The sockets for ICMP echo. `None` if probing is disabled, or they could not be opened.
     sockets: Option<EchoSockets>,
     id: u16,
     start: Instant,
-    /// The largest packets by network, when the targets were last set.
+    /// Each network's maximum packet size when the targets were last set.
     sizes: Vec<Option<Mtu>>,
     paths: PeerPaths,
     unreachable: Unreachable,
@@ -49,7 +50,7 @@ pub(crate) struct Prober {
 }
 
 impl Prober {
-    /// Probes in the calling thread's network namespace, if probes are wanted.
+    /// Creates a prober. If `is_wanted`, opens its sockets in the calling thread's network namespace.
     pub(crate) fn new(is_wanted: bool, now: Instant) -> Prober {
         let id = u16::try_from(random_u64() & 0xffff).unwrap_or(0);
         let sockets = is_wanted.then(|| EchoSockets::open(id)).transpose();
@@ -74,12 +75,12 @@ impl Prober {
         &self.engine
     }
 
-    /// The time as the engine counts it.
+    /// Converts an `Instant` to the engine's time, which counts from the prober's creation.
     pub(crate) fn moment(&self, now: Instant) -> Moment {
         now.duration_since(self.start)
     }
 
-    /// Registers descriptors and deadlines; none of them needs a tick.
+    /// Registers the sockets and deadlines. They wake the event loop without causing a full iteration.
     pub(crate) fn register<'a>(&'a self, polls: &mut PollSet<'a>) {
         if let Some(sockets) = &self.sockets {
             sockets.fds().for_each(|fd: BorrowedFd<'a>| polls.wake_on(fd));
@@ -90,8 +91,8 @@ impl Prober {
         polls.wake_at(self.path_log.deadline());
     }
 
-    /// Takes in answers and sends what is due, and has the state know which paths lose packets. Returns the round trips that were
-    /// measured.
+    /// Receives replies, sends the probes that are due, and records path faults in the node's state. Returns the newly
+    /// measured round-trip times.
     pub(crate) fn poll(
         &mut self,
         state: &mut NodeState,
@@ -99,7 +100,7 @@ impl Prober {
         now: Instant,
     ) -> Vec<Duration> {
         let (moment, needed_checksums) = (self.moment(now), self.needs_checksums());
-        // First, so that what came while the loop was busy does not count as lost.
+        // Receive first, so that replies that arrived while the loop was busy do not count as lost.
         self.receive_answers();
         if self.sockets.is_some() && self.engine.due().is_some_and(|due| due <= moment) {
             self.receive_requests(moment);
@@ -115,14 +116,15 @@ impl Prober {
         for PathChange { peer, path, fault } in self.engine.take_path_changes() {
             state.apply(Update::PathState(peer, path, PathState { fault, mtu: None }));
         }
-        self.unreachable.tell(state, now);
+        self.unreachable.publish(state, now);
         if self.needs_checksums() != needed_checksums {
             state.mark_dirty(Scope::Node);
         }
         self.engine.take_samples()
     }
 
-    /// Goes on with what an earlier agent knew of paths. Without probes nothing would tell that one works again.
+    /// Restores the path faults that a previous agent recorded. If probing is disabled, clears them instead, because
+    /// nothing would detect that a path has recovered.
     pub(crate) fn restore(&mut self, state: &mut NodeState) {
         let faults: Vec<_> = state.world().peers.path_faults().collect();
         for (peer, path, fault) in faults {
@@ -134,7 +136,7 @@ impl Prober {
         }
     }
 
-    /// Probes the targets that a decision about a peer comes to.
+    /// Updates a peer's probe targets after its desired state was recomputed. Does nothing unless `scope` is a peer.
     pub(crate) fn set_targets(&mut self, scope: &Scope, decision: &Decision, world: &World, now: Instant) {
         let Scope::Peer(id) = scope else { return };
         if let Some((before, path)) = self.paths.note(id, decision, now) {
@@ -146,12 +148,12 @@ impl Prober {
         self.engine.set(*id, targets, self.moment(now));
     }
 
-    /// Since when the path to a peer is what it is; None if the peer is not known.
+    /// Returns the time at which the path to a peer last changed, or `None` if the peer is unknown.
     pub(crate) fn path_since(&self, peer: &NodeId) -> Option<Instant> {
         self.paths.since(peer)
     }
 
-    /// Returns true if a peer answers probes in no network and no family.
+    /// Returns true if all probe targets of a peer are down, in every network and address family.
     pub(crate) fn is_silent(&self, peer: &NodeId) -> bool {
         self.engine.report(peer).map(|target| target.health.is_down()).min() == Some(true)
     }
@@ -161,12 +163,13 @@ impl Prober {
         self.engine.needs_checksum().next().is_some()
     }
 
-    /// Whether some path leads to a peer.
+    /// Returns true if a path to a peer has been selected.
     pub(crate) fn has_path(&self, peer: &NodeId) -> bool {
         self.paths.has(peer)
     }
 
-    /// Sets all targets again if the size of packets changed, which is no part of a peer's decision.
+    /// Updates all probe targets if a network's maximum packet size has changed. Such a change does not cause the
+    /// peers' desired state to be recomputed.
     pub(crate) fn update_sizes(&mut self, world: &World, now: Instant) {
         let sizes = query::packet_sizes(world);
         if sizes == self.sizes {
@@ -202,13 +205,14 @@ impl Prober {
     fn send(&mut self, probe: &Probe) {
         let Some(sockets) = &self.sockets else { return };
         self.engine.sent(probe, self.start.elapsed());
-        // A probe that cannot be sent is lost like one that gets lost on the way.
+        // A probe that cannot be sent counts as lost.
         if let Err(error) = send(sockets, probe, self.id) {
             debug!("cannot send a probe to {}: {error}", probe.remote);
         }
     }
 
-    /// Notes which peers have traffic; looked up only when the devices sent more than our own probes.
+    /// Reports to the engine which peers have traffic. The FDB is read only if the tunnel devices sent more than
+    /// probes.
     fn note_traffic(&mut self, world: &World, kernel: &mut KernelSync<impl NodeKernel>, now: Moment) {
         if !self.engine.is_round_due(now) {
             return;
@@ -223,12 +227,12 @@ impl Prober {
             return;
         }
         let nodes = world.peers.iter().map(|peer| (Mac::of_node(&peer.id), peer.id));
-        // In a segment over all nodes frames go to the pods themselves.
+        // In a layer 2 segment, frames are addressed to the pods' MAC addresses instead of the node's.
         let stations = query::stations(world).filter(|station| station.node != world.local.id());
         let stations = stations.map(|station| (station.mac, station.node));
         let peers: HashMap<Mac, NodeId> = nodes.chain(stations).collect();
         for device in devices {
-            // A device that is not there, or not yet, has no traffic.
+            // A device that does not exist has no traffic.
             for used in kernel.kernel().last_used(&device).unwrap_or_default() {
                 if let Some(peer) = peers.get(&used.mac) {
                     self.engine.used(*peer, now.saturating_sub(used.ago), now);
@@ -242,7 +246,7 @@ impl Prober {
         let name = world.peers.name_of(peer);
         match target.health {
             Health::Works if *before == Health::Unknown => {
-                debug!("peer {name}: {} answers", words::family_word(target.family));
+                debug!("peer {name}: {} answers", messages::family_name(target.family));
             }
             Health::Unknown => {}
             _ => self.health_log.note_health(name, target, describe(world, peer, target, Some(moment)), now),
@@ -250,7 +254,7 @@ impl Prober {
     }
 }
 
-/// Returns the replies that have come, each with the time since `start` at which the kernel received it.
+/// Returns the received replies, each with the kernel's receive time relative to `start`.
 fn replies(sockets: &EchoSockets, start: Instant) -> impl Iterator<Item = (Reply, Moment)> {
     sockets.replies().into_iter().filter_map(move |(family, heard)| {
         let Echo { kind: EchoKind::Reply, nonce, .. } = decode(family, &heard.message)? else { return None };
@@ -258,7 +262,7 @@ fn replies(sockets: &EchoSockets, start: Instant) -> impl Iterator<Item = (Reply
     })
 }
 
-/// Sends a probe by the path that it is to test.
+/// Sends a probe over the path that it tests.
 fn send(sockets: &EchoSockets, probe: &Probe, id: u16) -> io::Result<()> {
     let message = encode(probe, id);
     if let Some(VxlanHeaders { source, destination, vni, macs }) = probe.vxlan {

@@ -1,4 +1,5 @@
-//! Logs what happens to peers. A node that is cut off loses thousands of them: what happens to many is one line.
+//! Logs changes of peers' health and paths. An isolated node can lose thousands of peers at once, so peers with the
+//! same change share one line.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -8,20 +9,21 @@ use tartan_model::{Family, Names, Path, PathFault};
 use tartan_probe::{Health, TargetReport};
 use tracing::{info, warn};
 
-use crate::health::words::family_word;
+use crate::health::messages::family_name;
 
-/// For how long changes are gathered after some were logged. Of many peers only a few are probed each second.
-const PAUSE: Duration = Duration::from_secs(5);
+/// How long further changes are batched after a write to the log. In a large cluster, only some peers are probed each
+/// second, so one outage is detected gradually.
+const BATCH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Changes that are still to be logged. The first one is logged at once.
+/// Changes that have not been logged yet. The first change after a quiet period is logged immediately.
 #[derive(Debug)]
 pub(super) struct PeerLog {
-    /// The last change of each peer, or of a family of it, in words.
+    /// The pending change and its message, by peer name and optional address family.
     changes: BTreeMap<(String, Option<Family>), (PeerChange, String)>,
     next: Instant,
 }
 
-/// Peers with the same change share a line.
+/// A kind of change. Peers with the same change share a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum PeerChange {
     Lost(Health, Path),
@@ -34,19 +36,18 @@ impl PeerLog {
         PeerLog { changes: BTreeMap::new(), next: now }
     }
 
-    /// When [`PeerLog::poll`] has something to log.
+    /// Returns the time at which [`PeerLog::poll`] next has something to log.
     pub(super) fn deadline(&self) -> Option<Instant> {
         (!self.changes.is_empty()).then_some(self.next)
     }
 
-    /// Logs what is due.
     pub(super) fn poll(&mut self, now: Instant) {
         if self.deadline().is_some_and(|at| at <= now) {
             self.write(now);
         }
     }
 
-    /// Notes that a peer answers again, or what is wrong with the path to it.
+    /// Records that a peer answers again, or that the path to it has a problem.
     pub(super) fn note_health(&mut self, peer: String, target: &TargetReport, problem: String, now: Instant) {
         let (change, text) = match target.health {
             Health::Works => (PeerChange::Answers, "answers again".to_owned()),
@@ -55,7 +56,7 @@ impl PeerLog {
         self.note((peer, Some(target.family)), change, text, now);
     }
 
-    /// Notes that packets to a peer take another path, and which of them the one before loses.
+    /// Records that traffic to a peer has switched paths. `fault` is the problem of the previous path, if any.
     pub(super) fn note_path(
         &mut self,
         peer: String,
@@ -77,7 +78,7 @@ impl PeerLog {
     }
 
     fn note(&mut self, of: (String, Option<Family>), change: PeerChange, text: String, now: Instant) {
-        // What happens to one peer is logged in order, and whole.
+        // If this peer has a different pending change, log that first, so that none is lost or reordered.
         if self.changes.get(&of).is_some_and(|(before, _)| *before != change) {
             self.write(now);
         }
@@ -85,7 +86,7 @@ impl PeerLog {
     }
 
     fn write(&mut self, now: Instant) {
-        self.next = now + PAUSE;
+        self.next = now + BATCH_INTERVAL;
         for (change, line) in self.take_lines() {
             match change {
                 PeerChange::Lost(..) => warn!("{line}"),
@@ -110,7 +111,7 @@ impl PeerLog {
         let mut lines = Vec::new();
         for ((change, families), (names, text)) in groups {
             let peers = if names.len() == 1 { "peer" } else { "peers" };
-            let families: Vec<&str> = families.into_iter().map(family_word).collect();
+            let families: Vec<&str> = families.into_iter().map(family_name).collect();
             let families = if families.is_empty() { String::new() } else { families.join(" and ") + ": " };
             lines.push((change, format!("{peers} {}: {families}{text}", Names::of(names))));
         }
@@ -127,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn what_happens_to_many_peers_is_one_line() {
+    fn peers_with_the_same_change_share_one_line() {
         let now = Instant::now();
         let mut log = PeerLog::new(now);
         for peer in (1000..6000).map(|number| format!("n{number}")) {
@@ -143,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_changes_for_a_reason() {
+    fn a_path_change_is_logged_with_its_reason() {
         let now = Instant::now();
         let mut log = PeerLog::new(now);
         let ways = (Path::Vxlan, Path::Sleeve);
@@ -156,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_are_gathered_after_the_first_but_those_of_one_peer_stay_apart() {
+    fn later_changes_are_batched_but_two_changes_of_one_peer_are_logged_separately() {
         let start = Instant::now();
         let mut log = PeerLog::new(start);
         let note = |log: &mut PeerLog, peer: &str, change| {
@@ -167,7 +168,7 @@ mod tests {
         log.poll(start);
         note(&mut log, "n3", PeerChange::Answers);
         log.poll(start);
-        assert_eq!((log.changes.len(), log.deadline()), (1, Some(start + PAUSE)));
+        assert_eq!((log.changes.len(), log.deadline()), (1, Some(start + BATCH_INTERVAL)));
         note(&mut log, "n3", PeerChange::Lost(Health::Dead, Path::Vxlan));
         assert_eq!(log.changes.len(), 1, "the one before is logged");
     }

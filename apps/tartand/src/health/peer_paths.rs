@@ -1,4 +1,4 @@
-//! Which path leads to each peer, and since when.
+//! Tracks the selected path to each peer, and when it last changed.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,12 +8,12 @@ use tartan_decide::query::least_preferred;
 use tartan_decide::{Choice, Decision};
 use tartan_model::{NodeId, Path};
 
-/// The path and address by which each peer is reached, if it is, and since when that is so.
+/// For each peer: the selected path and underlay address, if any, and the time of their last change.
 #[derive(Default)]
 pub(super) struct PeerPaths(BTreeMap<NodeId, (Option<(Path, IpAddr)>, Instant)>);
 
 impl PeerPaths {
-    /// Returns the path before and the path now if they differ.
+    /// Records the path from a peer's desired state. Returns the previous and the new path if they differ.
     pub(super) fn note(&mut self, peer: &NodeId, decision: &Decision, now: Instant) -> Option<(Path, Path)> {
         let Some(Choice::Peer(choice)) = &decision.choice else {
             self.0.remove(peer);

@@ -8,13 +8,13 @@ use tartan_model::{HealthSummary, NodeCondition};
 
 /// The interval between assessments of a healthy node.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// The interval while something is wrong, or nothing is published yet.
+/// The interval between health assessments while something is wrong, or nothing is published yet.
 const SHORT_INTERVAL: Duration = Duration::from_millis(500);
-/// Time added to both intervals for each peer, because an assessment checks every peer.
+/// Time that is added to the interval between health assessments per peer, because each one checks every peer.
 const PER_PEER: Duration = Duration::from_millis(4);
 /// How long a new problem must last before it is published.
-const SETTLE: Duration = Duration::from_secs(1);
-/// In the long run, a node publishes at most one change in this time.
+const MIN_PROBLEM_DURATION: Duration = Duration::from_secs(1);
+/// The sustained rate limit: on average, a node publishes at most one change per interval.
 const WRITE_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of changes that may be published in quick succession.
 const BURST: u32 = 20;
@@ -24,23 +24,23 @@ const BURST: u32 = 20;
 pub(crate) struct HealthPublisher {
     due: Instant,
     published: Option<HealthSummary>,
-    /// Since when assessments have had a problem that is not published.
+    /// The time at which a problem that is not published yet was first seen.
     worse_since: Option<Instant>,
-    /// When the writes so far will be paid off, at one for each [`WRITE_INTERVAL`].
-    paid_off: Instant,
+    /// The rate limiter's state: the time at which its full burst is available again. Each write adds
+    /// [`WRITE_INTERVAL`].
+    refilled_at: Instant,
 }
 
 impl HealthPublisher {
     pub(crate) fn new(now: Instant) -> HealthPublisher {
-        HealthPublisher { due: now, published: None, worse_since: None, paid_off: now }
+        HealthPublisher { due: now, published: None, worse_since: None, refilled_at: now }
     }
 
-    /// Returns the time of the next assessment.
     pub(crate) fn deadline(&self) -> Instant {
         self.due
     }
 
-    /// Takes an assessment, and returns it if it is to be published now.
+    /// Accepts a new health summary, and returns it if it must be published now.
     pub(crate) fn offer(
         &mut self,
         summary: HealthSummary,
@@ -57,11 +57,11 @@ impl HealthPublisher {
         let pause = if is_calm { INTERVAL } else { SHORT_INTERVAL };
         self.due = now + pause + PER_PEER * u32::try_from(peers).unwrap_or(u32::MAX);
         self.worse_since = is_worse.then(|| self.worse_since.unwrap_or(now));
-        let has_settled = self.worse_since.is_none_or(|since| now >= since + SETTLE);
-        if !is_changed || !has_settled || self.paid_off > now + WRITE_INTERVAL * BURST {
+        let has_settled = self.worse_since.is_none_or(|since| now >= since + MIN_PROBLEM_DURATION);
+        if !is_changed || !has_settled || self.refilled_at > now + WRITE_INTERVAL * BURST {
             return None;
         }
-        (self.paid_off, self.worse_since) = (self.paid_off.max(now) + WRITE_INTERVAL, None);
+        (self.refilled_at, self.worse_since) = (self.refilled_at.max(now) + WRITE_INTERVAL, None);
         self.published = Some(summary.clone());
         Some(summary)
     }
@@ -86,7 +86,8 @@ mod tests {
         HealthSummary { conditions: messages.iter().map(condition).collect(), has_password: false }
     }
 
-    /// Offers what `at` returns for each moment of so many seconds, and returns the seconds at which something is published.
+    /// Simulates a publisher for `seconds`, with `at` giving the summary at each time. Returns the seconds at which it
+    /// publishes.
     fn writes(seconds: u64, at: impl Fn(Duration) -> HealthSummary) -> Vec<u64> {
         let start = Instant::now();
         let mut publisher = HealthPublisher::new(start);
@@ -106,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_problem_is_not_published_and_another_peer_is() {
+    fn a_brief_problem_is_not_published_but_a_change_of_the_affected_peer_is() {
         assert_eq!(
             writes(60, |time| summary(if time.as_millis() % 10_000 < 900 { &["x"] } else { &[] })),
             [1]

@@ -1,4 +1,4 @@
-//! The nodes that do not answer this one in the sleeve, as it tells the others: they choose by it who may pass packets on.
+//! Publishes the peers that this node cannot reach by the userspace tunnel. Other nodes use the list to choose relays.
 
 use std::time::{Duration, Instant};
 
@@ -7,31 +7,31 @@ use tartan_model::NodeId;
 
 use crate::state::NodeState;
 
-/// How long until the others are told again.
-const PAUSE: Duration = Duration::from_secs(2);
+/// Minimum interval between updates of the published list.
+const PUBLISH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What the others are told, and when they may be told again.
+/// The published list of unreachable peers, and the earliest time of its next update.
 #[derive(Default)]
 pub(super) struct Unreachable {
-    told: Vec<NodeId>,
+    published: Vec<NodeId>,
     next: Option<Instant>,
-    /// It is not what is known now.
-    is_old: bool,
+    /// True if the published list is outdated.
+    is_outdated: bool,
 }
 
 impl Unreachable {
-    /// Has the others know it, unless they have just been told something.
-    pub(super) fn tell(&mut self, state: &mut NodeState, now: Instant) {
+    /// Publishes the list if it has changed, at most once per [`PUBLISH_INTERVAL`].
+    pub(super) fn publish(&mut self, state: &mut NodeState, now: Instant) {
         let peers = state.world().peers.unreachable();
-        self.is_old = peers != self.told;
-        if self.is_old && self.next.is_none_or(|at| now >= at) {
+        self.is_outdated = peers != self.published;
+        if self.is_outdated && self.next.is_none_or(|at| now >= at) {
             state.apply(Update::Unreachable(peers.clone()));
-            *self = Unreachable { told: peers, next: Some(now + PAUSE), is_old: false };
+            *self = Unreachable { published: peers, next: Some(now + PUBLISH_INTERVAL), is_outdated: false };
         }
     }
 
-    /// When there is something to tell.
+    /// Returns the time at which a pending change can be published.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        self.next.filter(|_| self.is_old)
+        self.next.filter(|_| self.is_outdated)
     }
 }

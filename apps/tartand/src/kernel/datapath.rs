@@ -1,4 +1,4 @@
-//! The datapath of Open vSwitch's kernel module, for networks that want one.
+//! Maintains the Open vSwitch kernel datapath for networks that use one.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,43 +11,45 @@ use tracing::{info, warn};
 use crate::kernel::RETRY;
 use crate::reply::error_chain;
 
-/// How often the kernel is looked at: nothing notifies the agent of flows that others remove.
-const LOOK: Duration = Duration::from_secs(10);
+/// Interval at which the datapath is checked. The kernel does not report flows that other programs remove.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Keeps the datapath as it is wanted. Without one no socket is opened, so tests can run on a kernel made of data.
+/// Keeps the datapath in the desired state. Opens no socket unless a datapath is needed, so that tests can run on a
+/// simulated kernel.
 #[derive(Default)]
 pub(super) struct DatapathSync {
-    /// Opened with the first setup, or to remove what is left. A datapath of an earlier agent goes on until then.
+    /// The handle to the datapath, opened for the first setup, or to remove a leftover datapath. A previous agent's
+    /// datapath keeps forwarding until then.
     datapath: Option<Datapath>,
-    /// Whether an earlier agent has left a datapath; None as long as nobody looked.
-    is_left: Option<bool>,
-    /// What was last put into the kernel.
+    /// True if a previous agent left a datapath behind. `None` until that has been checked.
+    has_leftover: Option<bool>,
+    /// The setup that was last written to the kernel.
     setup: Option<DatapathSetup>,
-    look_at: Option<Instant>,
+    next_check: Option<Instant>,
     failure: Option<String>,
 }
 
 impl DatapathSync {
-    /// When the kernel has to be looked at, or what has failed to be tried again.
+    /// Returns the time of the next check or retry.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        self.look_at
+        self.next_check
     }
 
-    /// Looks once for the datapath of an earlier agent among the links that are not ours. Its network may have got another driver while
-    /// no agent ran: then the next [`DatapathSync::settle`] removes it.
-    pub(super) fn find_left(&mut self, links: &BTreeMap<IfName, ForeignLink>, now: Instant) {
-        if self.is_left.is_none() {
-            let is_left = links.keys().any(|link| link.as_str() == Datapath::NAME);
-            self.is_left = Some(is_left);
-            if is_left {
-                self.look_at = Some(now);
+    /// Checks once whether `links` contains a previous agent's datapath. If the network switched to another driver
+    /// while no agent was running, the next [`DatapathSync::settle`] removes the datapath.
+    pub(super) fn find_leftover(&mut self, links: &BTreeMap<IfName, ForeignLink>, now: Instant) {
+        if self.has_leftover.is_none() {
+            let has_leftover = links.keys().any(|link| link.as_str() == Datapath::NAME);
+            self.has_leftover = Some(has_leftover);
+            if has_leftover {
+                self.next_check = Some(now);
             }
         }
     }
 
-    /// Has the kernel do what is wanted now.
+    /// Updates the datapath if the desired setup has changed or a check is due.
     pub(super) fn settle(&mut self, wanted: Option<DatapathSetup>, now: Instant) {
-        let is_due = self.look_at.is_some_and(|at| now >= at);
+        let is_due = self.next_check.is_some_and(|at| now >= at);
         if wanted == self.setup && !is_due {
             return;
         }
@@ -58,21 +60,20 @@ impl DatapathSync {
                 None => info!("the Open vSwitch datapath has recovered"),
             }
         }
-        let pause = if failure.is_some() { Some(RETRY) } else { wanted.is_some().then_some(LOOK) };
-        // Changes do not put off the next look.
-        if is_due || failure.is_some() || self.look_at.is_none() || pause.is_none() {
-            self.look_at = pause.map(|pause| now + pause);
+        let pause = if failure.is_some() { Some(RETRY) } else { wanted.is_some().then_some(CHECK_INTERVAL) };
+        // A change of the setup does not postpone the next periodic check.
+        if is_due || failure.is_some() || self.next_check.is_none() || pause.is_none() {
+            self.next_check = pause.map(|pause| now + pause);
         }
         (self.setup, self.failure) = (wanted, failure);
     }
 
-    /// Why the datapath does not do what is wanted.
     pub(super) fn failure(&self) -> Option<&str> {
         self.failure.as_deref()
     }
 
     fn put(&mut self, wanted: Option<&DatapathSetup>, is_due: bool) -> Result<(), OvsError> {
-        if self.datapath.is_none() && (wanted.is_some() || self.is_left == Some(true)) {
+        if self.datapath.is_none() && (wanted.is_some() || self.has_leftover == Some(true)) {
             self.datapath = Some(Datapath::open()?);
         }
         let Some(datapath) = &mut self.datapath else { return Ok(()) };

@@ -1,4 +1,4 @@
-//! Activates the node's flow cache when its networks ask for it and nothing on the node rules it out.
+//! Activates the fast path (the BPF flow cache) if a network enables it and nothing on the node prevents it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,33 +14,33 @@ use crate::kernel::NodeKernel;
 use crate::monitor::{Context, Monitored, Samples};
 use crate::reply::error_chain;
 
-/// The longest time between two checks of the conntrack settings, and until other programs' changed rules are read.
+/// Maximum interval between checks of the conntrack settings, and maximum delay in reading other programs' changed
+/// rules.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Reading other programs' rules takes at most 1/`RULES_SHARE` of the agent's time.
 const RULES_SHARE: u32 = 100;
-/// The time until a failed activation is repeated. It doubles with each failure.
+/// Delay before a failed activation is retried. It doubles with each failure, up to [`LAST_RETRY`].
 const FIRST_RETRY: Duration = Duration::from_secs(1);
 const LAST_RETRY: Duration = Duration::from_secs(600);
-/// With nftables guards, a new pod's link is left alone for this time, so that chained CNI plugins can add their qdiscs.
+/// Delay before the flow cache is attached to a new pod's link, so that chained CNI plugins can add their qdiscs first.
+/// Applies only if the anti-spoofing guards use nftables.
 const PLUGIN_TIME: Duration = Duration::from_secs(2);
 
-/// The state of the fast path.
 pub(super) struct FastPathSync {
     /// The reason why the cache is inactive, or `None` if it is active.
     reason: Option<String>,
     usage: CacheUsage,
-    /// The links of the pods that should use the cache, and whether they do.
+    /// The links of the pods that should use the cache, each with true if the cache is attached.
     pod_links: BTreeMap<IfName, bool>,
     /// True if the desired state may have changed.
     is_stale: bool,
     may_encapsulate: bool,
     checked_at: Instant,
-    /// The time of the next step that no event announces.
+    /// The time of the next scheduled update, such as a retry.
     due: Option<Instant>,
     limits: LimitCheck,
-    /// The last failure to activate the cache.
     failure: Option<Failure>,
-    /// The time from which each pod's link may have the cache. `None` until the first activation.
+    /// The earliest time at which the cache may be attached to each pod's link. `None` until the first activation.
     start_times: Option<BTreeMap<IfName, Instant>>,
 }
 
@@ -50,12 +50,12 @@ struct Failure {
     pause: Duration,
 }
 
-/// The last search for other programs' rate limits and quotas.
+/// The result of the last search for other programs' rate limits and quotas, which the cache would bypass.
 struct LimitCheck {
-    /// The limit that was found, or the reason why none can be ruled out.
+    /// A description of the limit that was found, or of the error that prevented the search.
     obstacle: Option<String>,
     next_read: Instant,
-    /// True while a network asks for the fast path.
+    /// True while a network enables the fast path.
     is_needed: bool,
 }
 
@@ -98,7 +98,8 @@ impl FastPathSync {
         self.is_stale |= std::mem::replace(&mut self.may_encapsulate, is_allowed) != is_allowed;
     }
 
-    /// Prepares the answer to a query. For a user, who may just have removed an obstacle, all checks are repeated.
+    /// Reads the cache's counters before a query. If `is_user`, also schedules all checks again, because the user may
+    /// have just fixed what blocked the fast path.
     pub(super) fn refresh(&mut self, kernel: &impl NodeKernel, is_user: bool, now: Instant) {
         if is_user {
             (self.is_stale, self.limits.next_read) = (true, now);
@@ -110,7 +111,7 @@ impl FastPathSync {
         }
     }
 
-    /// Brings the kernel to the desired state. `world` is `None` once the node has left its cluster.
+    /// Activates, updates or removes the cache as needed. `world` is `None` once the node has left its cluster.
     pub(super) fn settle(&mut self, kernel: &mut impl NodeKernel, world: Option<&World>, now: Instant) {
         let is_due = self.due.is_some_and(|due| now >= due) || now >= self.checked_at + CHECK_INTERVAL;
         let has_new_rules = self.limits.is_needed && kernel.has_unread_limits();
@@ -207,7 +208,7 @@ impl FastPathSync {
 }
 
 impl LimitCheck {
-    /// Reads other programs' rules if they have changed, but not more often than their size allows.
+    /// Reads other programs' rules if they have changed. The longer a read takes, the longer the next one is delayed.
     fn update(&mut self, kernel: &mut impl NodeKernel, now: Instant) {
         if !kernel.has_unread_limits() || now < self.next_read {
             return;

@@ -1,4 +1,5 @@
-//! Firewall rules of others that pods' packets do not pass. They are reported, never touched.
+//! Detects other programs' firewall rules that block pod traffic. The agent reports these rules, and never changes
+//! them.
 
 use std::time::{Duration, Instant};
 
@@ -10,27 +11,29 @@ use tartan_model::{Cidr, Code, CutTraffic, Family, Names, Severity};
 use crate::kernel::{Freshness, NodeKernel};
 use crate::monitor::{Conditions, Context, Monitored, Report};
 
-/// How often they are read for those who ask again and again.
-const PERIOD: Duration = Duration::from_secs(10);
-/// The multiples of a reading's duration after which it is repeated for [`Freshness::Cheap`] and [`Freshness::Background`].
-const CHEAP: u32 = 10;
-const BACKGROUND: u32 = 5000;
+/// Maximum age of the cached rules when a query needs them.
+const MAX_AGE: Duration = Duration::from_secs(10);
+/// For [`Freshness::Cheap`] and [`Freshness::Background`], the cache expires after this multiple of the last read's
+/// duration.
+const CHEAP_FACTOR: u32 = 10;
+const BACKGROUND_FACTOR: u32 = 5000;
 
 /// The table of Docker's nftables backend, from Docker 29 on.
 const DOCKER_TABLE: &str = "docker-bridges";
 
-/// The rules that were found when they were last read.
+/// The findings from the last read of other programs' rules.
 #[derive(Default)]
 pub(super) struct ForeignRules {
-    /// Each in words, with the pool whose pods it keeps from reaching each other.
+    /// A description of each blocking rule, and the pool whose pods it isolates from each other, if any.
     blocking: Vec<(String, Option<Cidr>)>,
     flowtables: Vec<String>,
     leftover_passes: Vec<LeftoverPass>,
     pub(super) nat: ForeignNat,
-    /// True if the agent has enabled forwarding, and Docker's nftables backend relies on a firewall that does not exist.
+    /// True if the agent has enabled forwarding, and Docker's nftables backend relies on a firewall that does not
+    /// exist.
     forwards_unfiltered: bool,
     read_at: Option<Instant>,
-    /// How long the last reading of rules and routes took.
+    /// The duration of the last read of rules and routes.
     pub(super) cost: Duration,
 }
 
@@ -39,21 +42,21 @@ impl ForeignRules {
         &self.blocking
     }
 
-    /// Whether the last reading is too old.
+    /// Returns true if the cached rules are too old for the requested freshness.
     pub(super) fn is_due(&self, how: Freshness, now: Instant) -> bool {
         let max_age = match how {
             Freshness::Now => Duration::ZERO,
-            Freshness::Cheap => self.cost * CHEAP,
-            Freshness::Background => self.cost * BACKGROUND,
-            Freshness::Recent => PERIOD,
+            Freshness::Cheap => self.cost * CHEAP_FACTOR,
+            Freshness::Background => self.cost * BACKGROUND_FACTOR,
+            Freshness::Recent => MAX_AGE,
         };
-        self.read_at.is_none_or(|at| now.duration_since(at) >= max_age.min(PERIOD))
+        self.read_at.is_none_or(|at| now.duration_since(at) >= max_age.min(MAX_AGE))
     }
 
-    /// Reads them, which takes its time where there are many.
+    /// Reads other programs' rules from the kernel. This is slow if there are many.
     pub(super) fn read(&mut self, kernel: &mut impl NodeKernel, world: &World, now: Instant) {
         self.read_at = Some(now);
-        // If nftables cannot be read, the chains below report that.
+        // Ignore errors here: reading the chains below reports them.
         if let Ok(flowtables) = kernel.flowtables() {
             self.flowtables = flowtables;
         }
@@ -67,14 +70,14 @@ impl ForeignRules {
             self.leftover_passes = leftover_passes(chains, &ranges);
             self.forwards_unfiltered = has_enabled_forwarding
                 && chains.iter().any(|chain| chain.table == DOCKER_TABLE)
-                && chains.iter().all(|chain| chain.entry != Some(true));
+                && chains.iter().all(|chain| chain.drops_by_default != Some(true));
             obstacles(chains, &ranges)
         });
         self.blocking = match found {
             Ok(found) => {
                 found.iter().map(|obstacle| (obstacle.to_string(), obstacle.isolated_pool())).collect()
             }
-            // Another program changes its rules all the time just now: the last reading stands until the next.
+            // Another program kept changing its rules during the dump. Keep the previous result.
             Err(KernelError::DumpInterrupted) => return,
             Err(error) => {
                 vec![(format!("cannot check whether other firewall rules block pod traffic: {error}"), None)]
@@ -125,7 +128,7 @@ impl Monitored for ForeignRules {
     }
 }
 
-/// Describes another program's rule that takes a host port, and how to remove it.
+/// Describes another program's NAT rule that intercepts a host port, and how to remove it.
 pub(crate) fn describe_taken_port(
     world: &World,
     TakenPort { port, table, chain, target }: &TakenPort,

@@ -1,4 +1,4 @@
-//! The node's kernel: the rows that it should have, those that it has, and the way from one to the other.
+//! Keeps the node's kernel in the desired state: holds the desired and observed kernel objects, and reconciles them.
 
 mod datapath;
 mod fast_path;
@@ -36,56 +36,57 @@ use fast_path::FastPathSync;
 use foreign_rules::ForeignRules;
 use other_routes::OtherRoutes;
 
-/// How long removed links are gathered: all that go at once share one RCU grace period.
-const GATHER: Duration = Duration::from_millis(100);
-/// How long until a row is compared again that was changed while it was being reconciled: another program may work against us.
-const AGAIN: Duration = Duration::from_millis(100);
-/// How long until a failed step is tried again.
+/// Delay for batching link removals. Links that are removed together share one RCU grace period.
+const REMOVAL_DELAY: Duration = Duration::from_millis(100);
+/// Delay before reconciling a kernel object that changed during reconciliation. It avoids a busy loop if another
+/// program keeps undoing the agent's changes.
+const RECHECK_DELAY: Duration = Duration::from_millis(100);
+/// Delay before a failed change to the kernel is retried.
 const RETRY: Duration = Duration::from_secs(1);
-/// How often the kernel is read as a whole although it reported nothing.
+/// Interval at which the kernel's whole state is read again, even without notifications.
 const FULL_RESYNC: Duration = Duration::from_secs(600);
 
-/// The node's kernel and what is to become of it.
+/// The node's kernel, with its desired and observed state.
 pub struct KernelSync<K> {
     kernel: K,
     view: KernelView,
     uplink: UplinkConfig,
-    /// Pods' namespaces that links are being made into.
+    /// The network namespaces of pods whose veth pairs are being created.
     adopted: BTreeMap<AttachmentKey, tartan_dataplane::NetnsToken>,
-    /// Leftover links go with the next reconciliation.
+    /// True if the next reconciliation must remove leftover links (a sweep).
     sweep_requested: bool,
-    /// Whether the kernel was read whole at the last sweep, if that was not asked yet.
+    /// Set after leftover links were removed, until it is taken: true if the kernel's state could be read completely.
     swept: Option<bool>,
     is_sweep_complete: bool,
-    /// The node has left the cluster: nothing is wanted any more.
+    /// True once the node has left the cluster. The desired state then stays empty.
     is_cleared: bool,
-    /// What a datapath of Open vSwitch has to do may be something else now.
+    /// True if the desired setup of the Open vSwitch datapath may have changed.
     is_datapath_stale: bool,
-    /// What of the kernel cannot be read, and why, as the log has it.
+    /// The last logged message for each kind of read that currently fails.
     failures: BTreeMap<&'static str, String>,
     sweep_at: Option<Instant>,
     retry_at: Option<Instant>,
     full_resync_at: Instant,
 }
 
-/// What a wanted row belongs to.
+/// The owner of a desired kernel object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RowOwner {
-    /// A part of the cluster's state.
+    /// A part of the desired state that is recomputed as a whole, such as a peer or a pod's interface.
     Scope(Scope),
-    /// The route that the routing table has for a prefix.
+    /// The routing table's route for a prefix.
     Rib(Cidr),
-    /// The encryption of what is sent to a peer.
+    /// The IPsec states and policies for traffic with a peer.
     Ipsec(NodeId),
 }
 
-/// What the agent knows of the node's kernel.
+/// The agent's knowledge of the node's kernel, which queries read.
 pub(crate) struct KernelView {
     rows: Reconciler<RowOwner>,
     datapath: DatapathSync,
     fast_path: FastPathSync,
     foreign_rules: ForeignRules,
-    /// Routes and rules of others that win over ours, in words.
+    /// Other programs' routes and rules that take precedence over Tartan's.
     other_routes: OtherRoutes,
     /// Routes of other programs that overlap a pool.
     covered_routes: Vec<RouteMatch>,
@@ -99,7 +100,7 @@ pub(crate) struct KernelView {
 }
 
 impl<K: NodeKernel> KernelSync<K> {
-    /// Nothing is read or changed yet.
+    /// Creates the component without reading or changing any kernel objects.
     pub(crate) fn new(kernel: K, uplink: UplinkConfig, now: Instant) -> KernelSync<K> {
         let view = KernelView {
             rows: Reconciler::new(NetnsRole::Node),
@@ -132,22 +133,20 @@ impl<K: NodeKernel> KernelSync<K> {
         }
     }
 
-    /// What is known of the kernel.
     pub(crate) fn view(&self) -> &KernelView {
         &self.view
     }
 
-    /// The kernel, for what is no row.
+    /// Returns the kernel, for operations that are not part of the desired state.
     pub fn kernel(&mut self) -> &mut K {
         &mut self.kernel
     }
 
-    /// The kernel, to look at.
     pub(crate) fn kernel_ref(&self) -> &K {
         &self.kernel
     }
 
-    /// Takes in what the kernel reported, and does what is due by time.
+    /// Processes the kernel's notifications, and schedules retries and full resyncs that are due.
     pub(crate) fn poll_events(&mut self, state: &mut NodeState, now: Instant) {
         if now >= self.full_resync_at {
             self.view.rows.request_full_resync();
@@ -159,14 +158,14 @@ impl<K: NodeKernel> KernelSync<K> {
             self.retry_at = None;
         }
         let outcome = self.view.rows.poll_events(&mut self.kernel, now);
-        self.note_reading(&outcome, state);
+        self.record_read_outcome(&outcome, state);
         if self.view.rows.take_underlay_changed(now) {
             self.find_uplink(state, now);
             self.find_router_links(state, now);
         }
     }
 
-    /// Reads what queries want to know as it is now.
+    /// Reads the kernel data that pending queries need.
     pub(crate) fn refresh(&mut self, needs: Needs, state: &NodeState, now: Instant) {
         let is_due =
             (needs.kernel || needs.firewall) && self.view.foreign_rules.is_due(needs.foreign_rules, now);
@@ -180,7 +179,8 @@ impl<K: NodeKernel> KernelSync<K> {
         if is_due {
             self.view.foreign_rules.cost = start.elapsed();
         }
-        // This reads the whole routing table, so only a user's question is worth it, and it gets at most a tenth of the time.
+        // This reads the whole routing table, so do it only for a user's query, and spend at most 10% of the time on
+        // it.
         if needs.foreign_rules == Freshness::Now && self.view.next_table_read <= now {
             let start = Instant::now();
             let pools: Vec<Cidr> = state.world().networks.iter().flat_map(Network::ranges).collect();
@@ -188,7 +188,7 @@ impl<K: NodeKernel> KernelSync<K> {
             self.view.next_table_read = now + start.elapsed() * 10;
         }
         if needs.kernel {
-            self.view.rows.read_settings(&mut self.kernel);
+            self.view.rows.read_sysctls(&mut self.kernel);
             self.view.is_guarded_by_programs = self.kernel.is_guarded_by_programs();
             self.view.filters_bridged_packets = self.kernel.filters_bridged_packets();
         }
@@ -197,10 +197,10 @@ impl<K: NodeKernel> KernelSync<K> {
         }
         if needs.denials {
             self.view.denied = self.kernel.denied().map_err(|error| error.to_string());
-            // An error shows with the other counters.
+            // Ignore errors: `denied` above reports the same failure.
             self.view.denied_by_policies = self.kernel.denied_by_policies().unwrap_or_default();
         }
-        // They may be many, and nobody needs them twice.
+        // Free the previous list of connections, which can be large and is used only once.
         self.view.connections = Vec::new();
         if needs.connections {
             let found = self.kernel.connections();
@@ -209,7 +209,7 @@ impl<K: NodeKernel> KernelSync<K> {
         }
     }
 
-    /// Replaces the rows that a scope wants.
+    /// Replaces the desired kernel objects of one part of the desired state, such as a peer or a pod's interface.
     pub(crate) fn set_desired(&mut self, scope: &Scope, decision: &Decision) {
         let netns = match scope {
             Scope::Endpoint(key) => self.adopted.get(key).copied(),
@@ -226,7 +226,7 @@ impl<K: NodeKernel> KernelSync<K> {
         self.set_rows(RowOwner::Scope(scope.clone()), rows);
     }
 
-    /// Tells this node's pods in a segment over all nodes who is new behind a peer, as pods here are announced, too.
+    /// Announces a peer's new pods to the local pods of a layer 2 segment, in the same way as new local pods.
     fn announce_stations(&mut self, peer: &PeerChoice) {
         for stations in peer.routes.iter().filter_map(|routes| routes.stations.as_ref()) {
             for (address, mac) in &stations.addresses {
@@ -238,19 +238,19 @@ impl<K: NodeKernel> KernelSync<K> {
         }
     }
 
-    /// Replaces the rows that an owner wants, unless the node has left the cluster.
+    /// Replaces the desired kernel objects of an owner, unless the node has left the cluster.
     pub(crate) fn set_rows(&mut self, owner: RowOwner, rows: Vec<Row>) {
         if !self.is_cleared {
             self.view.rows.set_desired(&owner, rows);
         }
     }
 
-    /// Keeps these links although nothing may want them yet: another thread makes them, and reports them later.
+    /// Protects these links from removal as leftovers. Another thread creates them, and reports them only later.
     pub(crate) fn expect_links(&mut self, links: BTreeSet<IfName>) {
         self.view.rows.expect_links(links);
     }
 
-    /// Takes everything of ours out of the kernel with the next reconciliation, and wants nothing any more.
+    /// Clears the desired state permanently, so that the next reconciliation removes all of Tartan's kernel objects.
     pub(crate) fn clear(&mut self) {
         (self.is_cleared, self.is_datapath_stale) = (true, true);
         self.view.fast_path.mark_stale();
@@ -258,14 +258,14 @@ impl<K: NodeKernel> KernelSync<K> {
         self.request_sweep();
     }
 
-    /// Whether nothing is wanted any more.
     pub(crate) fn is_cleared(&self) -> bool {
         self.is_cleared
     }
 
-    /// Brings the kernel to what is wanted.
+    /// Brings the kernel to the desired state.
     pub(crate) fn reconcile(&mut self, state: &mut NodeState, now: Instant) {
-        // Without an uplink the tunnels of before stay: it may come late. A node that has none was always by itself.
+        // Without an uplink, keep existing tunnels, because the uplink may appear later. A node with neither is a
+        // standalone node, so removing its leftovers is safe.
         let is_alone = || {
             let is_tunnel = |row: &Row| match row {
                 Row::Link(link) => matches!(link.kind, LinkKind::Vxlan { .. } | LinkKind::Tun),
@@ -280,23 +280,23 @@ impl<K: NodeKernel> KernelSync<K> {
             || (state.world().local.in_sync() && (state.world().local.uplink().is_some() || is_alone()))
         {
             self.view.rows.allow_removal();
-            self.view.find_left_datapath(now);
+            self.view.find_leftover_datapath(now);
         }
         self.settle_datapath(state.world(), now);
         let is_sweep = self.sweep_requested || self.sweep_at.is_some_and(|at| now >= at);
         let sweep = if is_sweep { Sweep::Now } else { Sweep::Later };
         let outcome = self.view.rows.reconcile(&mut self.kernel, sweep, now);
         let is_read = outcome.is_ok() && !self.view.rows.is_stale();
-        self.note_reading(&outcome, state);
+        self.record_read_outcome(&outcome, state);
         if is_sweep {
             (self.sweep_requested, self.sweep_at) = (false, None);
             (self.swept, self.is_sweep_complete) = (Some(is_read), is_read);
         }
     }
 
-    /// Attaches the flow cache to the current links. Until the initial sync, the programs of a previous agent stay. Returns
-    /// true if the cache was loaded just now, which takes about 0.1 s. Without `may_encapsulate`, VXLAN devices add all outer
-    /// headers.
+    /// Attaches the flow cache to the current links. Until the initial sync, the programs of a previous agent stay.
+    /// Returns true if the cache was loaded just now, which takes about 0.1 s. Without `may_encapsulate`, VXLAN devices
+    /// add all outer headers.
     pub(crate) fn settle_fast_path(&mut self, world: &World, may_encapsulate: bool, now: Instant) -> bool {
         self.view.fast_path.allow_encapsulation(may_encapsulate);
         let was_active = self.view.fast_path.is_active();
@@ -306,8 +306,8 @@ impl<K: NodeKernel> KernelSync<K> {
         !was_active && self.view.fast_path.is_active()
     }
 
-    /// Takes in whether the kernel could be read, if it had to be.
-    fn note_reading(&mut self, outcome: &Result<(), KernelError>, state: &mut NodeState) {
+    /// Reports a failure to read the kernel's state, or clears that failure once the observed state is current.
+    fn record_read_outcome(&mut self, outcome: &Result<(), KernelError>, state: &mut NodeState) {
         let what = "cannot read the kernel's network state";
         match outcome {
             Err(error) => self.report_failure(what, error, state),
@@ -316,18 +316,19 @@ impl<K: NodeKernel> KernelSync<K> {
         }
     }
 
-    /// Reports what cannot be read. The log has it once, and not again as long as the reason is the same.
+    /// Records a failed read. It is logged only if the message differs from the previous one.
     fn report_failure(&mut self, what: &'static str, error: &KernelError, state: &mut NodeState) {
         let message = format!("{what}: {}", error_chain(error));
         if self.failures.get(what) == Some(&message) {
-            state.note_error(message);
+            state.set_last_error(message);
         } else {
             state.record_error(message.clone());
             self.failures.insert(what, message);
         }
     }
 
-    /// Has a datapath of Open vSwitch do what is wanted now. It comes first, as it makes a port of the segment's bridge.
+    /// Updates the Open vSwitch datapath. This must precede reconciliation, because it creates a port of the segment's
+    /// bridge.
     fn settle_datapath(&mut self, world: &World, now: Instant) {
         let is_due = self.view.datapath.deadline().is_some_and(|at| now >= at);
         if std::mem::take(&mut self.is_datapath_stale) || is_due {
@@ -336,38 +337,39 @@ impl<K: NodeKernel> KernelSync<K> {
         }
     }
 
-    /// Removes leftover links with the next reconciliation.
+    /// Makes the next reconciliation remove leftover links.
     pub(crate) fn request_sweep(&mut self) {
         self.sweep_requested = true;
         self.resync_without_delay();
     }
 
-    /// Whether leftover links were removed since this was last asked; false if the kernel could not be read then.
+    /// Returns true if leftover links were removed since the last call. An attempt during which the kernel could not be
+    /// read does not count.
     pub(crate) fn take_swept(&mut self) -> bool {
         self.swept.take() == Some(true)
     }
 
-    /// Whether the kernel could be read whole at the last sweep.
+    /// Returns true if the kernel's state could be read completely when leftover links were last removed.
     pub(crate) fn is_sweep_complete(&self) -> bool {
         self.is_sweep_complete
     }
 
-    /// Somebody waits for an answer, so the kernel is read as soon as that is needed.
+    /// Skips the rate limit for the next read of the kernel's state, because a request is waiting.
     pub(crate) fn resync_without_delay(&mut self) {
         self.view.rows.resync_without_delay();
     }
 
-    /// Takes steps that failed again with the next reconciliation.
+    /// Makes the next reconciliation retry failed changes to the kernel.
     pub(crate) fn retry_failed(&mut self) {
         self.view.rows.retry();
     }
 
-    /// Reads the whole kernel with the next reconciliation.
+    /// Makes the next reconciliation read the kernel's whole state.
     pub(crate) fn request_full_resync(&mut self) {
         self.view.rows.request_full_resync();
     }
 
-    /// Keeps a pod's namespace until its interface is made.
+    /// Holds a pod's network namespace open until its interface has been created.
     pub(crate) fn adopt(&mut self, key: AttachmentKey, netns: OwnedFd) {
         let token = self.kernel.adopt(netns);
         if let Some(before) = self.adopted.insert(key, token) {
@@ -375,19 +377,19 @@ impl<K: NodeKernel> KernelSync<K> {
         }
     }
 
-    /// Lets go of a pod's namespace.
+    /// Closes a network namespace that [`Self::adopt`] holds open.
     pub(crate) fn release(&mut self, key: &AttachmentKey) {
         if let Some(token) = self.adopted.remove(key) {
             self.kernel.release(token);
         }
     }
 
-    /// The namespace that is kept for a pod.
+    /// Returns the network namespace that is held open for a pod's interface.
     pub(crate) fn adopted(&self, key: &AttachmentKey) -> Option<BorrowedFd<'_>> {
         self.kernel.netns(*self.adopted.get(key)?)
     }
 
-    /// The interfaces whose host end is gone since this was last asked.
+    /// Returns the pod interfaces whose host end has disappeared since the last call.
     pub(crate) fn take_missing_host_links(&mut self) -> Vec<AttachmentKey> {
         let gone = self.view.rows.take_missing_links().into_iter();
         gone.filter_map(|owner| match owner {
@@ -397,46 +399,46 @@ impl<K: NodeKernel> KernelSync<K> {
         .collect()
     }
 
-    /// Registers descriptors.
+    /// Registers the sockets on which the kernel sends notifications.
     pub(crate) fn register<'a>(&'a self, polls: &mut PollSet<'a>) {
         self.kernel.event_fds().into_iter().for_each(|fd| polls.tick_on(fd));
     }
 
-    /// When the event loop has to tick for the kernel.
+    /// Returns the time at which this component next needs the event loop to run.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let view = [self.view.datapath.deadline(), self.view.fast_path.deadline(), self.view.rows.deadline()];
         let optional = [self.sweep_at, self.retry_at].into_iter().chain(view).flatten();
         optional.chain([self.full_resync_at]).min()
     }
 
-    /// Schedules what this tick could not do.
+    /// Schedules the removal of leftover links, and retries of the work that this loop iteration could not finish.
     pub(crate) fn end_tick(&mut self, now: Instant) {
         if self.view.rows.has_leftovers() {
-            self.sweep_at.get_or_insert(now + GATHER);
+            self.sweep_at.get_or_insert(now + REMOVAL_DELAY);
         }
         if self.view.rows.has_failed() {
             self.retry_at.get_or_insert(now + RETRY);
         }
         if self.view.rows.has_work() {
-            let again = now + AGAIN;
+            let again = now + RECHECK_DELAY;
             self.retry_at = Some(self.retry_at.map_or(again, |at| at.min(again)));
         }
     }
 }
 
 impl KernelView {
-    fn find_left_datapath(&mut self, now: Instant) {
+    fn find_leftover_datapath(&mut self, now: Instant) {
         if !self.rows.is_stale() {
-            self.datapath.find_left(&self.rows.observed().foreign, now);
+            self.datapath.find_leftover(&self.rows.observed().foreign, now);
         }
     }
 
-    /// What the kernel reported.
+    /// Returns the kernel's state as the kernel last reported it.
     pub(crate) fn observed(&self) -> &KernelState {
         self.rows.observed()
     }
 
-    /// Whether the kernel may differ from what it reported.
+    /// Returns true if the observed state may be outdated.
     pub(crate) fn is_stale(&self) -> bool {
         self.rows.is_stale()
     }
@@ -445,7 +447,7 @@ impl KernelView {
         self.observed().rows.link(link).is_some()
     }
 
-    /// Whether the kernel drops plain packets to and from other nodes, as they have to be encrypted.
+    /// Returns true if the ruleset drops unencrypted packets to and from other nodes.
     pub(crate) fn refuses_plain(&self) -> bool {
         matches!(self.observed().rows.get(&Key::Ruleset), Some(Row::Ruleset(rules)) if rules.refuses_plain)
     }
@@ -454,7 +456,7 @@ impl KernelView {
         if self.is_guarded_by_programs { Guards::Programs } else { Guards::Rules }
     }
 
-    /// Returns the number of cached packets whose bytes the flow log lacks.
+    /// Returns the number of packets that the fast path forwarded without counting their bytes for the flow log.
     pub(crate) fn uncounted_packets(&self) -> u64 {
         self.fast_path.uncounted_packets()
     }
@@ -468,12 +470,12 @@ impl KernelView {
         self.fast_path.is_attached_to(link)
     }
 
-    /// Whether packets within a bridge pass the hooks of IP.
+    /// Returns true if bridged packets pass netfilter's IP hooks (`br_netfilter`).
     pub(crate) fn filters_bridged_packets(&self) -> bool {
         self.filters_bridged_packets
     }
 
-    /// Rules of others that do not let pods' packets pass.
+    /// Returns descriptions of other programs' firewall rules that block pod traffic.
     pub(crate) fn foreign_rules(&self) -> &[(String, Option<Cidr>)] {
         self.foreign_rules.blocking()
     }
@@ -483,17 +485,17 @@ impl KernelView {
         &self.foreign_rules.nat
     }
 
-    /// Routes and rules of others that win over ours, as they were when somebody last looked at the node.
+    /// Returns other programs' routes and rules that take precedence over Tartan's, as of the last refresh.
     pub(crate) fn other_routes(&self) -> &OtherRoutes {
         &self.other_routes
     }
 
-    /// What the guards refused, as it was last read.
+    /// Returns the counters of packets that the anti-spoofing guards dropped, as of the last refresh.
     pub(crate) fn denied(&self) -> Result<&[Denied], &str> {
         self.denied.as_deref().map_err(String::as_str)
     }
 
-    /// The connections that live, if the query needs them.
+    /// Returns the established connections. The list is empty unless the query has [`Needs::CONNECTIONS`].
     pub(crate) fn connections(&self) -> &[Connection] {
         &self.connections
     }
@@ -511,39 +513,38 @@ impl KernelView {
         self.rows.counters()
     }
 
-    /// The rows of a scope that the kernel does not have as wanted.
+    /// Returns the kernel objects that `scope` (such as a peer or a pod) needs, and that are missing or different.
     pub(crate) fn out_of_sync(&self, scope: &Scope) -> Vec<OutOfSync> {
-        self.missing_of(&RowOwner::Scope(scope.clone()))
+        self.owner_out_of_sync(&RowOwner::Scope(scope.clone()))
     }
 
-    /// The same of any owner.
-    pub(crate) fn missing_of(&self, owner: &RowOwner) -> Vec<OutOfSync> {
+    /// Returns the desired objects of an owner that are missing or different in the kernel.
+    pub(crate) fn owner_out_of_sync(&self, owner: &RowOwner) -> Vec<OutOfSync> {
         self.rows.out_of_sync(owner)
     }
 
-    /// All rows that the kernel does not have as wanted, each with an owner that wants it.
+    /// Returns all desired objects that are missing or different in the kernel, each with one of its owners.
     pub(crate) fn all_out_of_sync(&self) -> Vec<(&RowOwner, OutOfSync)> {
-        self.rows.all_out_of_sync_of()
+        self.rows.all_out_of_sync_by_scope()
     }
 
-    /// What would be done if these rows were wanted.
+    /// Returns the steps that would make the kernel's objects match `desired`, without applying them.
     pub(crate) fn plan(&self, desired: &Rows) -> Vec<Step> {
         self.rows.plan(desired)
     }
 
-    /// Whether the kernel has a row as wanted.
     pub(crate) fn has(&self, row: &Row) -> bool {
         self.observed().has(row)
     }
 
-    /// Why an interface's rows are not all in the node's kernel, if so.
+    /// Describes the first kernel object of a pod's interface that is out of sync, if any.
     pub(crate) fn incomplete(&self, scope: &Scope, endpoint: &Endpoint) -> Option<String> {
         let missing = self.out_of_sync(scope).into_iter().next()?;
         Some(format!("pod {}: {}", endpoint.pod, describe(&missing)))
     }
 }
 
-/// Names a row that the kernel does not have as wanted, and says why.
+/// Describes a kernel object that is out of sync, and the reason.
 pub(crate) fn describe(missing: &OutOfSync) -> String {
     let reason = missing.reason.as_deref().unwrap_or("the kernel has not confirmed the change");
     format!("{}: {reason}", missing.row)

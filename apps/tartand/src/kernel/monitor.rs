@@ -17,7 +17,7 @@ impl Monitored for KernelView {
         for (owner, missing) in self.all_out_of_sync() {
             match owner {
                 RowOwner::Scope(_) if matches!(missing.row, Row::Policy(_)) => policy.push(missing),
-                // A pod has a condition of its own, and encryption falls back to the sleeve.
+                // Pods have a separate condition. If IPsec fails, encrypted traffic uses the userspace tunnel.
                 RowOwner::Scope(Scope::Endpoint(_)) | RowOwner::Ipsec(_) => {}
                 RowOwner::Scope(_) => rest.push(missing),
                 RowOwner::Rib(_) => learned.push(missing),
@@ -107,13 +107,13 @@ impl Monitored for KernelView {
     }
 }
 
-/// Reports rows that the kernel lacks. A missing device stands for all rows that need it, and one row stands for all on
-/// its device that fail for the same reason.
+/// Reports kernel objects that are out of sync, grouped to keep the list short. A missing device is reported instead of
+/// the objects that depend on it. Objects that fail on one device for the same reason share a report.
 fn missing_rows(rows: Vec<OutOfSync>, out: &mut Conditions) {
     let no_ipv6 = StepError::NoIpv6.to_string();
     let (of_ipv6, rows): (Vec<_>, Vec<_>) =
         rows.into_iter().partition(|row| row.reason.as_ref() == Some(&no_ipv6));
-    // Without the tables, each of their elements is missing, and so is each link that waits for them.
+    // If the ruleset failed, report only that: its set elements and the links that wait for it are missing as a result.
     let cause = rows.iter().find(|it| matches!(it.row, Row::Ruleset(_)) && it.reason.is_some()).cloned();
     let rows = cause.map_or(rows, |ruleset| vec![ruleset]);
     let link_of = |missing: &OutOfSync| match &missing.row {
@@ -123,7 +123,7 @@ fn missing_rows(rows: Vec<OutOfSync>, out: &mut Conditions) {
     let links: BTreeSet<IfName> = rows.iter().filter_map(link_of).collect();
     let mut groups: BTreeMap<(String, Option<String>), (OutOfSync, usize)> = BTreeMap::new();
     for missing in rows {
-        let device = link_of(&missing).or_else(|| missing.row.on().next().cloned());
+        let device = link_of(&missing).or_else(|| missing.row.links().next().cloned());
         let is_device_missing = device.as_ref().is_some_and(|link| links.contains(link));
         let reason = missing.reason.clone().filter(|_| !is_device_missing);
         let place = device.map_or_else(|| missing.row.to_string(), |link| link.to_string());

@@ -1,41 +1,39 @@
-//! What of the kernel a query needs to be read anew, as nothing reports its changes.
+//! Specifies which kernel data must be read before a query, because the kernel sends no notifications for it.
 
-/// What is read before a query is answered.
+/// The data to refresh before a query is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Needs {
-    /// Settings (a write through another mount of `/proc` is not reported) and rules of others.
+    /// Sysctls (a write through another mount of `/proc` causes no notification), and other programs' firewall rules.
     pub(crate) kernel: bool,
-    /// The rules and routes of other programs, as new as `foreign_rules` says.
+    /// Other programs' firewall rules and routes, as fresh as `foreign_rules` requires.
     pub(crate) firewall: bool,
-    /// The routes of others that win over ours, as they are now.
+    /// Other programs' routes that take precedence over Tartan's. They are read regardless of their age.
     pub(crate) routes: bool,
-    /// How new the rules of others have to be.
+    /// The required freshness of other programs' firewall rules.
     pub(crate) foreign_rules: Freshness,
-    /// The counters of what was refused.
     pub(crate) denials: bool,
-    /// The connections that live.
     pub(crate) connections: bool,
-    /// Full-sized probes in the next round. They are for the next answer, not for this one.
+    /// Makes the next round of probes full-sized. Only later queries see the results.
     pub(crate) probes: bool,
-    /// The answer takes much more memory to make than to give.
+    /// The query allocates much temporary memory, so the heap is trimmed afterwards.
     pub(crate) memory: bool,
 }
 
-/// How new something has to be.
+/// How recently cached data must have been read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Freshness {
-    /// Some seconds old is good enough, for those who ask again and again.
+    /// Up to 10 seconds old, for periodic queries such as monitoring.
     Recent,
-    /// As new as is possible with a negligible share of the agent's time.
+    /// As fresh as possible while using a negligible share of the agent's time.
     Background,
-    /// As new as is possible without slowing down a series of questions much.
+    /// As fresh as possible without noticeably slowing down a series of queries.
     Cheap,
-    /// Read now: a person may just have followed an advice.
+    /// Read for this query, because the user may have just fixed a reported problem.
     Now,
 }
 
 impl Needs {
-    /// What is known is enough.
+    /// For queries that need no fresh data.
     pub const NOTHING: Needs = Needs {
         kernel: false,
         firewall: false,
@@ -46,30 +44,27 @@ impl Needs {
         probes: false,
         memory: false,
     };
-    /// For a person who looks at the node.
+    /// For a user who inspects the node, as with `tartan status`.
     pub const STATUS: Needs =
         Needs { kernel: true, routes: true, probes: true, foreign_rules: Freshness::Now, ..Needs::NOTHING };
-    /// For a program that asks again and again.
+    /// For periodic readiness checks.
     pub const READINESS: Needs = Needs { kernel: true, ..Needs::NOTHING };
-    /// For each of many questions about connections.
+    /// For `tartan explain`, which may be called many times in a row.
     pub const EXPLAIN: Needs = Needs { firewall: true, foreign_rules: Freshness::Cheap, ..Needs::NOTHING };
     /// For the health that the node publishes.
     pub const HEALTH: Needs =
         Needs { firewall: true, foreign_rules: Freshness::Background, ..Needs::NOTHING };
-    /// For a user who looks at the paths to the peers.
+    /// For a user who inspects the paths to peers.
     pub const PROBES: Needs = Needs { probes: true, ..Needs::NOTHING };
-    /// For the reason why a peer does not answer.
+    /// For diagnosing why a peer does not answer.
     pub const ROUTES: Needs = Needs { routes: true, ..Needs::NOTHING };
-    /// For counters of refused packets.
     pub const DENIALS: Needs = Needs { denials: true, ..Needs::NOTHING };
-    /// For what becomes of living connections. The answer has a copy of all that is known.
+    /// For predicting the effect of a change on established connections. Such queries copy the whole cluster state.
     pub const CONNECTIONS: Needs = Needs { connections: true, memory: true, ..Needs::NOTHING };
-    /// For a plan.
     pub const PLAN: Needs = Needs { memory: true, ..Needs::READINESS };
-    /// For all metrics.
     pub const METRICS: Needs = Needs { denials: true, ..Needs::READINESS };
 
-    /// What one of both needs.
+    /// Returns the union of two sets of needs.
     #[must_use]
     pub(crate) fn and(self, other: Needs) -> Needs {
         Needs {

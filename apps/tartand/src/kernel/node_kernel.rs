@@ -1,4 +1,4 @@
-//! What the agent needs of a node's kernel beside rows. Tests have a kernel made of data.
+//! The kernel operations that the agent needs besides reconciliation. Tests implement them with a simulated kernel.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -23,18 +23,16 @@ use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac, NoUplink, Router
 use tartan_probe::Sent;
 use tartan_reconcile::Dataplane;
 
-/// A node's kernel.
+/// A node's kernel. Methods that return a [`KernelError`] fail if the kernel cannot be read, rejects a request, or does
+/// not let the agent enter the given network namespace.
 pub trait NodeKernel: Dataplane {
     /// The kernel of a pod's network namespace.
     type Pod: Dataplane;
 
-    /// Descriptors of which one is readable when the kernel reports something.
+    /// Returns the descriptors that become readable when the kernel sends a notification.
     fn event_fds(&self) -> Vec<BorrowedFd<'_>>;
 
-    /// The link to the other nodes; the current one as long as it works.
-    ///
-    /// # Errors
-    /// When the kernel cannot be read.
+    /// Selects the uplink, the interface that leads to the other nodes. Keeps `current` as long as it works.
     fn uplink(
         &mut self,
         choice: &UplinkChoice,
@@ -42,138 +40,99 @@ pub trait NodeKernel: Dataplane {
         current: Option<&Uplink>,
     ) -> Result<Result<Uplink, NoUplink>, KernelError>;
 
-    /// The links that have one of these routers on a network of theirs.
-    ///
-    /// # Errors
-    /// When the kernel cannot be read.
+    /// Returns the links that are directly connected to one of these routers.
     fn router_links(&mut self, routers: &[IpAddr]) -> Result<Vec<RouterLink>, KernelError>;
 
-    /// Whether addresses show who made them (IFA_PROTO, Linux 5.18).
+    /// Returns true if the kernel records which program added an address (`IFA_PROTO`, Linux 5.18).
     fn marks_addresses(&self) -> bool;
 
-    /// Whether BPF programs guard pods, and not rules of nftables.
+    /// Returns true if the anti-spoofing guards are BPF programs instead of nftables rules.
     fn is_guarded_by_programs(&self) -> bool;
 
-    /// Whether packets within a bridge pass the hooks of IP, as the module `br_netfilter` has them.
+    /// Returns true if bridged packets pass netfilter's IP hooks, which requires the module `br_netfilter`.
     fn filters_bridged_packets(&self) -> bool;
 
-    /// Keeps a pod's namespace, so that a link can be made into it.
+    /// Holds a pod's network namespace open, so that a veth end can be created in it.
     fn adopt(&mut self, netns: OwnedFd) -> NetnsToken;
 
-    /// Lets go of a namespace.
+    /// Closes a namespace that [`NodeKernel::adopt`] holds open.
     fn release(&mut self, netns: NetnsToken);
 
-    /// A namespace that was adopted.
+    /// Returns a namespace that [`NodeKernel::adopt`] holds open.
     fn netns(&self, netns: NetnsToken) -> Option<BorrowedFd<'_>>;
 
-    /// Opens a pod's namespace by its path.
+    /// Opens a pod's network namespace by its path.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if the path does not refer to a network namespace.
     fn open_netns(&self, path: &Path) -> Result<OwnedFd, NetnsError>;
 
-    /// The identity of a namespace; None if the descriptor is of something else.
-    ///
-    /// # Errors
-    /// When the descriptor cannot be asked.
+    /// Returns a namespace's device and inode numbers, or `None` if the descriptor is not a namespace.
     fn identify_netns(&self, netns: BorrowedFd<'_>) -> Result<Option<NetnsId>, NetnsError>;
 
-    /// The identity of the node's own namespace.
-    ///
-    /// # Errors
-    /// When it cannot be asked.
+    /// Returns the device and inode numbers of the node's own network namespace.
     fn own_netns(&self) -> Result<NetnsId, NetnsError>;
 
-    /// Opens the kernel of a pod's namespace, where `interface` is ours.
-    ///
-    /// # Errors
-    /// When the namespace cannot be entered.
+    /// Opens a handle to a pod's network namespace, in which Tartan manages only `interface`.
     fn open_pod(&self, netns: BorrowedFd<'_>, interface: IfName) -> Result<Self::Pod, KernelError>;
 
-    /// The name of the interface with a MAC address in a pod's namespace.
-    ///
-    /// # Errors
-    /// When the namespace cannot be entered.
+    /// Returns the name of the interface with this MAC address in a pod's namespace.
     fn pod_interface(&self, netns: BorrowedFd<'_>, mac: Mac) -> Result<Option<IfName>, KernelError>;
 
-    /// Listens at an abstract name (unix(7)) in a pod's network namespace.
+    /// Listens on an abstract unix socket (unix(7)) in a pod's network namespace.
     ///
     /// # Errors
-    /// When another process has the name, or the namespace cannot be entered.
+    /// Fails if the name is in use, or the namespace cannot be entered.
     fn listen_in(&self, netns: BorrowedFd<'_>, name: &str) -> io::Result<UnixListener>;
 
-    /// The families of which a pod has a default route.
-    ///
-    /// # Errors
-    /// When the namespace cannot be read.
+    /// Returns the address families in which a pod has a default route.
     fn default_routes(&self, netns: BorrowedFd<'_>) -> Result<BTreeSet<Family>, KernelError>;
 
-    /// Tells the pods on a bridge which MAC address these addresses have from now on.
+    /// Announces to the pods on a bridge that these IP addresses now have this MAC address.
     fn announce(&mut self, bridge: &IfName, mac: Mac, addresses: &[IpAddr]);
 
-    /// Tells neighbors on a link the MAC address of the node's own addresses there, if one of these has changed.
+    /// Announces the node's own addresses to its neighbors on a link, if they or the MAC address have changed.
     fn announce_own(&mut self, link: &IfName, addresses: &[InterfaceAddress]);
 
-    /// Has the kernel take note of these links' carrier at once.
+    /// Makes the kernel process these links' pending carrier changes immediately.
     fn sync_carrier(&mut self, links: &[&IfName]);
 
-    /// The TCP connections of a pod's namespace.
-    ///
-    /// # Errors
-    /// When it cannot be entered.
+    /// Returns the TCP connections in a pod's network namespace.
     fn tcp_connections(&self, netns: BorrowedFd<'_>) -> Result<Vec<TcpConnection>, KernelError>;
 
-    /// Those of the node's own namespace.
-    ///
-    /// # Errors
-    /// When they cannot be read.
+    /// Returns the TCP connections in the node's own network namespace.
     fn own_tcp_connections(&self) -> Result<Vec<TcpConnection>, KernelError>;
 
-    /// The connections that the node's kernel tracks and both ends use.
-    ///
-    /// # Errors
-    /// When the kernel cannot be read.
+    /// Returns the established connections in conntrack.
     fn connections(&mut self) -> Result<Vec<Connection>, KernelError>;
 
-    /// Has the node's kernel track connections that began before it tracked any; returns how many more those are.
-    ///
-    /// # Errors
-    /// When it takes none.
+    /// Adds conntrack entries for connections that began before tracking was enabled. Returns the number added.
     fn track(&mut self, connections: &[TcpConnection]) -> Result<usize, KernelError>;
 
-    /// What the guards refused.
-    ///
-    /// # Errors
-    /// When the kernel cannot be read.
+    /// Returns the counters of packets that the anti-spoofing guards dropped.
     fn denied(&mut self) -> Result<Vec<Denied>, KernelError>;
 
-    /// How many packets policies refused, by direction.
-    ///
-    /// # Errors
-    /// When the kernel cannot be read.
+    /// Returns the number of packets that policies denied, by direction.
     fn denied_by_policies(&mut self) -> Result<Vec<(Option<Direction>, u64)>, KernelError>;
 
-    /// Opens the log of the packets that policies refuse.
+    /// Opens the log of packets that policies deny.
     ///
     /// # Errors
-    /// When the kernel has none, or another program reads it.
+    /// Fails if the kernel does not support the log, or another program is reading it.
     fn denial_log(&self) -> Result<DenialLog, KernelError>;
 
-    /// The route that packets to an address take; None if there is none.
+    /// Returns the route that packets to an address take, if any.
     fn route_to(&mut self, address: IpAddr) -> Option<RouteMatch>;
 
-    /// Returns the routes of other programs that overlap these ranges. Returns none if the table cannot be read.
+    /// Returns other programs' routes that overlap these ranges. The list is empty if the table cannot be read.
     fn foreign_routes_over(&mut self, _ranges: &[Cidr]) -> Vec<RouteMatch> {
         Vec::new()
     }
 
-    /// The priority of the first rule of policy routing that leads to a table, as far as it can be known.
+    /// Returns the priority of the first policy routing rule that selects a table, if it can be determined.
     fn rule_to(&mut self, family: Family, table: u32) -> Option<u32>;
 
-    /// The chains of others that forwarded packets pass.
-    ///
-    /// # Errors
-    /// When the kernel cannot be read.
+    /// Returns other programs' firewall chains that forwarded packets traverse.
     fn foreign_chains(&mut self) -> Result<&[ForeignChain], KernelError>;
 
     /// Attaches the flow cache to these links, and removes it from all others. Returns the links that have it.
@@ -189,23 +148,19 @@ pub trait NodeKernel: Dataplane {
         false
     }
 
-    /// Returns the counters of the flow cache.
-    ///
-    /// # Errors
-    /// Fails if they cannot be read.
     fn fast_path_usage(&self) -> Result<CacheUsage, BpfError> {
         Ok(CacheUsage::default())
     }
 
-    /// Returns the bytes that the flow cache has forwarded for each connection, once it has been loaded.
+    /// Returns the flow cache's byte counters per connection, or `None` if the cache has not been loaded.
     fn cached_bytes(&self) -> Option<CachedBytes> {
         None
     }
 
-    /// Makes conntrack report connections with their times and bytes.
+    /// Subscribes to conntrack's events, with timestamps and byte counts.
     ///
     /// # Errors
-    /// Fails if the kernel cannot do that, which is the default for simulated kernels.
+    /// Fails if the kernel does not support that, which is the default for simulated kernels.
     fn connection_events(&self) -> Result<ConnectionEvents, FlowLogError> {
         Err(FlowLogError::Unsupported)
     }
@@ -215,12 +170,12 @@ pub trait NodeKernel: Dataplane {
         false
     }
 
-    /// Returns the value of a sysctl that no row describes. Simulated kernels have none.
+    /// Returns the value of a sysctl that the reconciler does not manage. Simulated kernels have none.
     fn sysctl_value(&self, _key: &SysctlKey) -> Option<u32> {
         None
     }
 
-    /// Sets such a sysctl to 1, and watches it.
+    /// Sets a sysctl that the reconciler does not manage to 1, and watches it for changes.
     ///
     /// # Errors
     /// Fails if the sysctl does not exist or cannot be written.
@@ -233,21 +188,14 @@ pub trait NodeKernel: Dataplane {
         false
     }
 
-    /// Restores the original value of such a sysctl.
+    /// Restores the original value of a sysctl that [`NodeKernel::enable_sysctl`] has set.
     fn release_sysctl(&mut self, _key: &SysctlKey) {}
 
-    /// Returns other programs' nftables flowtables.
-    ///
-    /// # Errors
-    /// Fails if the kernel cannot be read.
     fn flowtables(&mut self) -> Result<Vec<String>, KernelError> {
         Ok(Vec::new())
     }
 
-    /// Returns which of these host ports other programs' NAT rules take, and kube-proxy's cluster ranges.
-    ///
-    /// # Errors
-    /// Fails if the kernel cannot be read.
+    /// Returns the host ports that other programs' NAT rules intercept, and kube-proxy's cluster CIDRs.
     fn foreign_nat(&mut self, _ports: &[PublishedPort]) -> Result<ForeignNat, KernelError> {
         Ok(ForeignNat::default())
     }
@@ -262,21 +210,15 @@ pub trait NodeKernel: Dataplane {
         false
     }
 
-    /// Returns a rule of another program that the flow cache must not bypass.
-    ///
-    /// # Errors
-    /// Fails if the kernel cannot be read.
+    /// Returns another program's rate limit or quota, which the flow cache must not bypass.
     fn foreign_limit(&mut self) -> Result<Option<ForeignLimit>, KernelError> {
         Ok(None)
     }
 
-    /// Returns what these devices have sent.
+    /// Returns the total packets and bytes that these devices have sent.
     fn sent(&mut self, devices: &[IfName]) -> Sent;
 
-    /// When the forwarding entries of a tunnel's device were last used.
-    ///
-    /// # Errors
-    /// When the kernel cannot be read.
+    /// Returns when each FDB entry of a tunnel device was last used.
     fn last_used(&mut self, device: &IfName) -> Result<Vec<FdbUsage>, KernelError>;
 }
 

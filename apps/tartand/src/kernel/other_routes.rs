@@ -1,5 +1,5 @@
-//! Routes and rules of others that win over ours: packets to the pods of a peer would go another way. They are reported, never
-//! touched.
+//! Detects other programs' routes and rules that take precedence over Tartan's and divert traffic to a peer's pods. The
+//! agent reports them, and never changes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,27 +12,28 @@ use tartan_reconcile::Reconciler;
 
 use crate::kernel::{NodeKernel, RowOwner};
 
-/// How many peers are looked at: a route that wins over ours mostly does so for many.
+/// Maximum number of peers to check. A conflicting route usually affects many peers, so a sample is enough.
 const MAX_PEERS: usize = 128;
 /// Maximum number of pod addresses whose routes are looked up.
 const MAX_PODS: usize = 512;
-/// The table that our routes are in (rtnetlink(7), `RT_TABLE_MAIN`).
-const MAIN: u32 = 254;
-/// The priority for a rule that is to come before one that was not found.
-const EARLY: u32 = 100;
+/// The routing table that holds Tartan's routes (rtnetlink(7), `RT_TABLE_MAIN`).
+const MAIN_TABLE: u32 = 254;
+/// The rule priority to suggest if the conflicting rule's priority is unknown.
+const FALLBACK_PRIORITY: u32 = 100;
 
-/// The routes that packets take instead of ours.
+/// The routes that packets take instead of Tartan's.
 #[derive(Debug, Default)]
 pub(crate) struct OtherRoutes {
-    /// Each of them with what to do, and the traffic that it is known to cut.
+    /// For each route, a message with the remedy, and the traffic that the route is known to cut.
     pub(crate) messages: Vec<(String, Option<CutTraffic>)>,
-    /// The nodes whose pods' packets take one.
+    /// The peers whose pod traffic is diverted.
     pub(crate) peers: BTreeSet<NodeId>,
 }
 
-/// Finds the routes that packets to the pods of other nodes take instead of ours.
+/// Finds the routes that packets to other nodes' pods take instead of Tartan's.
 ///
-/// The kernel is compared with the rows that it was given. The World may be ahead of both, and its routes would then look overridden.
+/// Lookups are compared with the reconciler's routes. `world` may have newer routes that are not installed yet, and
+/// those would wrongly appear overridden.
 pub(super) fn find(kernel: &mut impl NodeKernel, world: &World, rows: &Reconciler<RowOwner>) -> OtherRoutes {
     let installed =
         |prefix: Cidr| routes(rows.observed().rows.iter()).filter(move |route| route.dst == prefix);
@@ -48,14 +49,14 @@ pub(super) fn find(kernel: &mut impl NodeKernel, world: &World, rows: &Reconcile
             continue;
         }
         let expected = first_routes(rows.desired(&owner));
-        // Pods of a segment reach each other without the node's routes.
+        // Pods of a layer 2 segment reach each other without the node's routes.
         let routed = world.networks.iter().filter(|network| !network.is_segment());
         let routed: BTreeSet<Cidr> =
             routed.flat_map(|network| world.ipam.blocks_of(&network.name, &peer.id)).collect();
         for block in routed.iter().chain(expected.keys()).collect::<BTreeSet<_>>() {
             let in_block =
                 pods.range(block.first()..=block.last()).copied().filter(|_| routed.contains(block));
-            // A borrowed address has a route of its own.
+            // Skip borrowed addresses, which have their own host routes.
             let in_block = in_block.filter(|pod| block.size() == 1 || !borrowed.contains(pod));
             for address in std::iter::once(block.first()).chain(in_block) {
                 let taken = kernel.route_to(address);
@@ -76,10 +77,11 @@ pub(super) fn find(kernel: &mut impl NodeKernel, world: &World, rows: &Reconcile
         }
     }
     let messages = found.into_iter().map(|(taken, (peer, block, blocks))| {
-        // A route for a whole block may lead there as well, which probes show. They do not test a part of a block.
+        // A foreign route for a whole block may still reach the peer, which probes verify. Probes do not cover a route
+        // for part of a block, so assume that such a route cuts traffic.
         let cuts = part_of(block, taken.as_ref()).map(|part| CutTraffic { ranges: vec![part], ..CutTraffic::with_peer(peer.id) });
         let message = match taken {
-            Some(RouteMatch { dst, table: MAIN, .. }) if installed(dst).any(is_learned) => format!(
+            Some(RouteMatch { dst, table: MAIN_TABLE, .. }) if installed(dst).any(is_learned) => format!(
                 "packets to pods of {} ({block}) follow the route to {dst} that a BGP peer announces; see which \
                  one, and reject the route with a BGPFilter: tartan bgp routes {dst}",
                 peer.name
@@ -91,16 +93,16 @@ pub(super) fn find(kernel: &mut impl NodeKernel, world: &World, rows: &Reconcile
     OtherRoutes { messages: messages.collect(), peers }
 }
 
-/// Returns the destination of a route if that is only a part of a block.
+/// Returns a route's destination if it is more specific than the block.
 fn part_of(block: Cidr, route: Option<&RouteMatch>) -> Option<Cidr> {
     route.map(|route| route.dst).filter(|dst| dst.length() > block.length())
 }
 
-/// Of each block the route that packets should take. Behind it stand those that are only tried, and the one that drops what must
-/// not leave unencrypted.
+/// Returns the preferred route for each block. This excludes routes that are only probed, and the fallback route that
+/// drops traffic that must not leave unencrypted.
 fn first_routes<'a>(rows: impl Iterator<Item = &'a Row>) -> BTreeMap<Cidr, &'a Route> {
     let mut first: BTreeMap<Cidr, &Route> = BTreeMap::new();
-    // The path in use may be one whose routes are learned.
+    // Skip probe-only routes explicitly: if the active path uses learned routes, they would have the best metric here.
     for route in routes(rows).filter(|route| !is_retried(route)) {
         let best = first.entry(route.dst).or_insert(route);
         if route.metric < best.metric {
@@ -129,7 +131,7 @@ fn describe(
         return format!("{whose} are rejected by a rule or route of another program; check {ip} rule");
     };
     let how = link.as_ref().map_or_else(|| "are dropped".into(), |link| format!("leave through {link}"));
-    if table == MAIN {
+    if table == MAIN_TABLE {
         let link = link.map(|link| format!(" dev {link}")).unwrap_or_default();
         return format!(
             "{whose} {how}: the route to {dst}, which tartan does not manage, takes precedence; remove it: {ip} route \
@@ -137,8 +139,8 @@ fn describe(
         );
     }
     let rule = kernel.rule_to(block.family(), table);
-    // Of rules with one priority the older is asked first (`fib_nl_newrule`, net/core/fib_rules.c).
-    let Some(priority) = rule.map_or(Some(EARLY), |priority| priority.checked_sub(1)) else {
+    // Among rules of equal priority, the older one is evaluated first (`fib_nl_newrule`, net/core/fib_rules.c).
+    let Some(priority) = rule.map_or(Some(FALLBACK_PRIORITY), |priority| priority.checked_sub(1)) else {
         return format!(
             "{whose} {how}: a rule of another program with priority 0 selects table {table}; give that rule a higher priority number"
         );

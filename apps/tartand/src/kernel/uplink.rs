@@ -1,4 +1,4 @@
-//! The link to the other nodes, as the configuration names it.
+//! Finds the uplink, the interface that leads to the other nodes, and the interfaces that lead to BGP routers.
 
 use std::net::IpAddr;
 use std::time::Instant;
@@ -9,23 +9,21 @@ use tartan_model::{Uplink, UplinkChoice};
 use crate::kernel::{KernelSync, NodeKernel};
 use crate::state::NodeState;
 
-/// How the uplink is chosen.
 #[derive(Debug, Clone)]
 pub struct UplinkConfig {
-    /// Which link.
     pub interface: UplinkChoice,
-    /// Which of its addresses; the best ones unless given.
+    /// The uplink address to use. If `None`, the addresses are chosen automatically.
     pub address: Option<IpAddr>,
-    /// What the other nodes reach this one by, where it is behind NAT.
+    /// The addresses at which other nodes reach this node if it is behind NAT.
     pub public_addresses: Vec<IpAddr>,
 }
 
-/// What is reported when the kernel does not answer.
+/// Error messages for when the kernel cannot be read.
 const NO_UPLINK: &str = "cannot find the uplink interface";
 const NO_ROUTER_LINKS: &str = "cannot find the interfaces that connect to BGP routers";
 
 impl<K: NodeKernel> KernelSync<K> {
-    /// Looks which link it is now.
+    /// Selects the uplink from the kernel's current links, and records it in the node's state.
     pub(crate) fn find_uplink(&mut self, state: &mut NodeState, now: Instant) {
         let current = state.world().local.uplink();
         match self.kernel.uplink(&self.uplink.interface, self.uplink.address, current) {
@@ -44,7 +42,7 @@ impl<K: NodeKernel> KernelSync<K> {
         }
     }
 
-    /// Looks which other links have routers that the nodes speak BGP with.
+    /// Finds the links other than the uplink that lead to BGP routers, and records them in the node's state.
     pub(crate) fn find_router_links(&mut self, state: &mut NodeState, now: Instant) {
         let routers = query::routers_off_uplink(state.world());
         let links = if routers.is_empty() { Ok(Vec::new()) } else { self.kernel.router_links(&routers) };

@@ -1,10 +1,11 @@
-//! The list in which conditions are collected. `status`, `/readyz` and the published health are filters on it.
+//! Collects the node's conditions (problems and warnings). `status`, `/readyz` and the published health each show a
+//! subset of them.
 
 use tartan_api::verb::ConditionRow;
 use tartan_decide::{Condition, World};
 use tartan_model::{Code, CutTraffic, NodeId, Severity};
 
-/// Maximum number of peers that get a condition of their own for one problem. The others are counted.
+/// Maximum number of peers that are reported individually for one problem. Further peers are only counted.
 pub(crate) const MAX_NAMED_PEERS: usize = 20;
 
 /// One problem or warning of this node.
@@ -79,7 +80,6 @@ impl Conditions {
         self.push(Report::new(code, message));
     }
 
-    /// Adds one condition for each message.
     pub(crate) fn add_each(&mut self, code: Code, messages: impl IntoIterator<Item = impl Into<String>>) {
         messages.into_iter().for_each(|message| self.add(code, message));
     }
@@ -90,18 +90,19 @@ impl Conditions {
         }
     }
 
-    /// Adds a condition for each of the first peers, prefixed with the peer's name, and one that counts the rest.
+    /// Adds a condition for each of the first [`MAX_NAMED_PEERS`] peers, prefixed with the peer's name, and one more
+    /// that counts the remaining peers.
     pub(crate) fn add_peers(
         &mut self,
         world: &World,
         peers: &[NodeId],
         report: impl Fn(&NodeId) -> Option<Report>,
     ) {
-        let mut severity = Code::MorePeers.severity();
+        let mut severity = None;
         for (peer, report) in
             peers.iter().take(MAX_NAMED_PEERS).filter_map(|peer| Some((peer, report(peer)?)))
         {
-            severity = report.severity;
+            severity = Some(report.severity);
             self.push(Report {
                 message: format!("peer {}: {}", world.peers.name_of(peer), report.message),
                 ..report
@@ -109,7 +110,11 @@ impl Conditions {
         }
         let more = peers.len().saturating_sub(MAX_NAMED_PEERS);
         let message = format!("and {more} more; list them: tartan peers");
-        self.push(Report::new(Code::MorePeers, message).counting(more).at(severity));
+        if let Some(severity) =
+            severity.or_else(|| Some(peers.iter().skip(MAX_NAMED_PEERS).find_map(&report)?.severity))
+        {
+            self.push(Report::new(Code::MorePeers, message).counting(more).at(severity));
+        }
     }
 
     /// Returns the conditions, worst first. Those of one severity keep the order in which they were added.

@@ -13,8 +13,8 @@ pub(crate) use samples::Samples;
 
 /// A component that appears in `tartan status`, `/readyz` or `/metrics`. `View::components` lists all of them.
 pub(crate) trait Monitored {
-    /// Adds the component's current problems and warnings. This runs often, so costly checks first ask
-    /// [`Conditions::includes`].
+    /// Adds the component's current problems and warnings. This runs often, so call [`Conditions::includes`] before an
+    /// expensive check.
     fn conditions(&self, _: &Context<'_>, _: &mut Conditions) {}
 
     /// Adds the component's metrics. This runs once per scrape.
@@ -30,7 +30,7 @@ pub(crate) struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// Returns how a user names the uplink, up to the value.
+    /// Returns the text that precedes an interface name when a user configures the uplink.
     pub(crate) fn interface_setting(&self) -> &'static str {
         if self.is_in_kubernetes { "tartan manifest --set interface=" } else { "interface = " }
     }

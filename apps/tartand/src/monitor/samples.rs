@@ -12,7 +12,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 #[derive(Debug, Default)]
 pub(crate) struct Samples {
     families: BTreeMap<&'static str, Family>,
-    /// The state of [`Samples::total`], which is kept between scrapes: each sum, and the parts that it last had.
+    /// The state of [`Samples::total`], which is kept between scrapes: each sum, and the previous values of its parts.
     totals: BTreeMap<String, (u64, BTreeMap<String, u64>)>,
 }
 
@@ -59,8 +59,10 @@ impl Samples {
         self.add(name, help, labels, Value::Counter(value));
     }
 
-    /// Returns a sum that never decreases, although its parts may disappear or restart from 0, as the kernel's counters do
-    /// with their interface. `parts` are the current values by any unique name; `None` means that they could not be read.
+    /// Returns a running total of several counters. It never decreases, even if a counter disappears or restarts from
+    /// 0, as happens when an interface is recreated.
+    ///
+    /// `parts` has the current value of each counter under a unique name, or is `None` if they could not be read.
     pub(crate) fn total(&mut self, key: impl Into<String>, parts: Option<BTreeMap<String, u64>>) -> u64 {
         let (sum, previous) = self.totals.entry(key.into()).or_default();
         if let Some(parts) = parts {
@@ -72,7 +74,6 @@ impl Samples {
         *sum
     }
 
-    /// Removes the values of the previous scrape.
     pub(crate) fn clear(&mut self) {
         self.families.clear();
     }

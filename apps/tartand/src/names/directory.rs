@@ -1,4 +1,4 @@
-//! Answers the DNS server's lookups. Each one queries the event loop, so that no answer is older than what the agent knows.
+//! Answers the DNS server's lookups. Each lookup queries the event loop, so that answers are never stale.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,7 +18,7 @@ use crate::query::View;
 
 /// How long a lookup may wait for the event loop. Clients repeat their queries after some seconds.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the list of live nodes is reused. Reading it is expensive for a store.
+/// Time for which the list of live nodes is cached. Reading the list from a store is expensive.
 const MEMBERS_LIFETIME: Duration = Duration::from_secs(3);
 
 pub(super) struct ContainerDirectory {
@@ -27,7 +27,7 @@ pub(super) struct ContainerDirectory {
     pub(super) clients: NameClients,
     internal: InternalSubnets,
     pub(super) resolvers: ChosenResolvers,
-    /// The live nodes, if the store answered, and the time at which it was asked.
+    /// The cached list of live nodes (`None` if the store did not answer), and the time at which it was read.
     members: Mutex<Option<(Option<Members>, Instant)>>,
 }
 
@@ -81,14 +81,15 @@ impl Directory for ContainerDirectory {
         match self.clients.get(address).map(|client| client.container) {
             Some(Some((Runtime::Podman, id))) => self.resolvers.of_podman(Some(&id)),
             Some(Some((Runtime::Docker, _))) => self.resolvers.of_docker(),
-            // The host's own queries come from the server's address. Other guests are in Docker's own networks.
+            // The host's queries come from the server's address. Other unknown clients are in Docker's own networks.
             None if !NAME_SERVERS.contains(&address) => self.resolvers.of_docker(),
             _ => Vec::new(),
         }
     }
 
-    /// Omits the containers of nodes that do not answer probes. If no others have the name, they are omitted only once the cluster
-    /// considers their node dead, because a firewall may drop the probes of a working node.
+    /// Returns the addresses for a name, without containers on nodes that do not answer probes. If that leaves none,
+    /// only nodes that the cluster considers dead are omitted, because a firewall may drop the probes to a working
+    /// node.
     fn addresses(&self, name: &str, client: IpAddr) -> Result<Vec<IpAddr>, NotNow> {
         let name = name.to_owned();
         let (silent, answering): (Vec<_>, Vec<_>) = self.ask(move |view| {

@@ -1,4 +1,4 @@
-//! Detects a host firewall that drops DNS queries, from the number of queries that arrive and the number that pass it.
+//! Detects a host firewall that drops DNS queries, by comparing the number of queries before and after the firewall.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use tartan_model::IfName;
 
 /// How long a link counts as blocked after its last dropped query, unless a query passes.
-const MEMORY: Duration = Duration::from_secs(600);
+const BLOCKED_TIME: Duration = Duration::from_secs(600);
 
-/// The counts of each link when they were last read.
+/// The query counters of each link, as they were last read.
 #[derive(Default)]
 pub(super) struct FirewallDrops(BTreeMap<IfName, Counts>);
 
@@ -21,7 +21,7 @@ struct Counts {
 }
 
 impl FirewallDrops {
-    /// Takes the total number of queries by link.
+    /// Updates the state from each link's total number of queries that arrived, and that passed the firewall.
     pub(super) fn update(
         &mut self,
         arrived: &BTreeMap<IfName, u64>,
@@ -33,7 +33,7 @@ impl FirewallDrops {
             let passed = passed.get(link).copied().unwrap_or(0);
             let dropped = arrived.saturating_sub(passed).max(before.dropped);
             let blocked_at = if dropped > before.dropped { Some(now) } else { before.blocked_at };
-            let blocked_at = blocked_at.filter(|at| passed == before.passed && now < *at + MEMORY);
+            let blocked_at = blocked_at.filter(|at| passed == before.passed && now < *at + BLOCKED_TIME);
             (link.clone(), Counts { passed, dropped, blocked_at })
         };
         self.0 = arrived.iter().map(counts).collect();
@@ -64,9 +64,9 @@ mod tests {
         assert!(!is_blocked(3, 4, Duration::ZERO), "a query came between the two reads");
         assert!(!is_blocked(4, 4, Duration::ZERO));
         assert!(is_blocked(6, 4, Duration::ZERO));
-        assert!(is_blocked(6, 4, MEMORY / 2));
-        assert!(!is_blocked(7, 5, MEMORY / 2));
-        assert!(is_blocked(8, 5, MEMORY));
-        assert!(!is_blocked(8, 5, 2 * MEMORY));
+        assert!(is_blocked(6, 4, BLOCKED_TIME / 2));
+        assert!(!is_blocked(7, 5, BLOCKED_TIME / 2));
+        assert!(is_blocked(8, 5, BLOCKED_TIME));
+        assert!(!is_blocked(8, 5, 2 * BLOCKED_TIME));
     }
 }

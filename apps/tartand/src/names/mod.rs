@@ -1,4 +1,4 @@
-//! Runs the DNS server for containers, and the nftables table that leads port 53 to it.
+//! Runs the DNS server for containers, and maintains the nftables table that redirects port 53 to it.
 
 mod directory;
 mod firewall;
@@ -30,20 +30,17 @@ const ADDRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the thread reads the host's resolvers and the counters of dropped queries.
 const HOST_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The file in the state directory that lists the host's resolvers which `tartan init` has copied into Docker's configuration.
+/// The file in the state directory that lists the host resolvers which `tartan init` copied to Docker's settings.
 const RECORD: &str = "docker-resolvers";
 
-/// The thread that keeps the server on the node's current addresses. It ends when this is dropped.
+/// The thread that keeps the DNS server listening on the node's current addresses. It ends when this is dropped.
 pub struct Names {
     stop: Option<Sender<Infallible>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Names {
-    /// Serves the names of containers as soon as the node has the addresses for that.
-    ///
-    /// # Errors
-    /// Fails if no thread can be started.
+    /// Starts the thread, which serves container names as soon as the node has the DNS server's addresses.
     pub fn start(
         inbox: Inbox,
         cluster: Arc<dyn ClusterBackend>,
@@ -77,7 +74,7 @@ struct Service {
     running: Option<Running>,
 }
 
-/// A server that receives queries.
+/// A running DNS server, with its nftables table.
 struct Running {
     addresses: Vec<IpAddr>,
     table: TemporaryTable,
@@ -107,7 +104,7 @@ impl Service {
         }
     }
 
-    /// Reads the resolvers of the host and of the runtimes. Returns those that the kernel can forward to, the best first.
+    /// Reads the host's and the runtimes' resolvers. Returns those that the kernel can forward to, the preferred first.
     fn refresh_resolvers(&self) -> Vec<IpAddr> {
         let (ContainerDirectory { clients, resolvers, .. }, host) =
             (&*self.directory, tartan_dns::host_resolvers());
@@ -119,7 +116,7 @@ impl Service {
             .collect()
     }
 
-    /// Moves the server to these addresses.
+    /// Restarts the server on `addresses`, unless it already listens there. An empty list stops the server.
     fn follow(&mut self, addresses: Vec<IpAddr>) -> anyhow::Result<()> {
         if self.running.as_ref().is_some_and(|running| running.addresses == addresses) {
             return Ok(());
@@ -132,7 +129,8 @@ impl Service {
         let listener = |&Ports { address, udp, tcp }: &Ports| Listener { address, udp, tcp };
         let listeners: Vec<Listener> = server.ports().iter().map(listener).collect();
         let table = TemporaryTable::create(&name_server::table(&listeners))?;
-        // A client that keeps its socket would otherwise stay with the resolver that answered while no agent ran.
+        // Delete the old conntrack entries. Otherwise a client that keeps its socket would stay redirected to the
+        // resolver that answered while the agent was down.
         let destinations: Vec<SocketAddr> =
             addresses.iter().map(|ip| SocketAddr::new(*ip, name_server::PORT)).collect();
         if let Err(error) = tartan_kernel::forget_redirected(&destinations) {
@@ -146,15 +144,15 @@ impl Service {
 impl Running {
     /// Returns the links on which the host's firewall drops queries.
     fn blocked_links(&mut self) -> Vec<tartan_model::IfName> {
-        // In this order, a query that comes in between cannot look dropped.
-        if let [Ok(arrived), Ok(passed)] = COUNTERS.map(|set| self.table.packets(set)) {
+        // Read `arrived` before `passed`, so that a query between the two reads does not look dropped.
+        if let [Ok(arrived), Ok(passed)] = COUNTERS.each_ref().map(|set| self.table.packets(set)) {
             self.drops.update(&arrived, &passed, Instant::now());
         }
         self.drops.links()
     }
 }
 
-/// Returns true if the node has an address. Only then can a socket be bound to it.
+/// Returns true if `address` belongs to this node. It tests this by binding a socket to the address.
 fn is_local(address: &IpAddr) -> bool {
     UdpSocket::bind((*address, 0)).is_ok()
 }

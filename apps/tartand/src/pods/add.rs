@@ -1,4 +1,4 @@
-//! An ADD: queued until it can begin, recorded, made on the node, made in the pod, answered.
+//! Handles a CNI ADD in steps: queue it, record it on disk, create the veth's host end, set up the pod's end, reply.
 
 use std::collections::BTreeSet;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -17,53 +17,53 @@ use crate::conntrack::Sweeper;
 use crate::kernel::{KernelSync, NodeKernel};
 use crate::name_status::NameStatus;
 use crate::node::random;
-use crate::pods::{Pods, inside, of_pod};
+use crate::pods::{Pods, inside, with_pod_name};
 use crate::reply::{Reply, failure, kernel_failure};
 use crate::state::{NodeState, unix_millis};
 
-/// How long an ADD or a reservation may wait for the initial sync or for an address block. The event loop keeps running.
-pub(super) const PATIENCE: Duration = Duration::from_secs(5);
-/// The longest path of a namespace (PATH_MAX).
+/// How long a CNI ADD or an address reservation may wait for the initial sync or for an address block. The event loop
+/// keeps running.
+pub(super) const ADD_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum length of a network namespace's path (`PATH_MAX`).
 const MAX_PATH: usize = 4096;
 
-/// An ADD that has not begun.
 pub(super) struct QueuedAdd {
     add: Add,
     netns: Option<OwnedFd>,
     is_abandoned: Box<dyn Fn() -> bool + Send>,
     reply: Reply<Added>,
     until: Instant,
-    /// What was asked for once: the removal of an earlier attachment, and that of leftover links.
+    /// True once the removal of a previous interface, or of leftover links, has been requested for this ADD.
     has_detached: bool,
     has_swept: bool,
-    /// The node had no address for it, and may not give back what it gets for it.
+    /// True if the node had no free address for this ADD. While the ADD waits, the node keeps any block or address that
+    /// it obtains for it.
     lacks_address: bool,
 }
 
-/// The interface of an ADD on its way into the kernel.
+/// A CNI ADD whose interface is being created.
 pub(super) struct AddInProgress {
     reply: Reply<Added>,
     is_abandoned: Box<dyn Fn() -> bool + Send>,
     stage: Stage,
 }
 
-/// How far an interface is.
 enum Stage {
-    /// Its choices are in the journal, its host end is wanted.
+    /// The addresses and names are saved on disk, and the veth's host end is part of the desired state.
     Recorded,
-    /// The node's kernel has its host end and the way to it.
+    /// The host end and the routes to it are in the node's kernel.
     HostReady(EndpointChoice),
-    /// The pod's end works, too.
+    /// The pod's end is set up too.
     PodReady(EndpointChoice),
 }
 
-/// Why an ADD does not begin now.
+/// The reason why a CNI ADD cannot begin now.
 enum NotBegun {
-    /// It cannot be served.
+    /// The ADD fails immediately.
     Refused(Failure),
-    /// It may be served in a moment; the failure is for when that has not come.
+    /// The ADD may succeed shortly. The failure is returned if it times out.
     NotYet(Failure),
-    /// Something that was just asked for has to be done first.
+    /// The next reconciliation must first remove a previous interface or leftover links.
     AfterNextRound,
 }
 
@@ -86,7 +86,7 @@ impl QueuedAdd {
             netns,
             is_abandoned,
             reply,
-            until: now + PATIENCE,
+            until: now + ADD_TIMEOUT,
             has_detached: false,
             has_swept: false,
             lacks_address: false,
@@ -100,7 +100,7 @@ impl QueuedAdd {
             uid: uid.clone(),
             network: network.clone(),
             ips: ips.clone(),
-            only_ips: is_of_docker(&self.add),
+            only_ips: is_from_docker(&self.add),
         }
     }
 
@@ -114,7 +114,7 @@ impl QueuedAdd {
 }
 
 impl Pods {
-    /// Begins every ADD that can begin.
+    /// Begins the queued CNI ADD requests that are ready. Returns true if any of them made progress.
     pub(super) fn begin_adds(
         &mut self,
         state: &mut NodeState,
@@ -123,7 +123,7 @@ impl Pods {
     ) -> bool {
         let mut moved = false;
         for mut queued in std::mem::take(&mut self.queued) {
-            // The plugin was killed: the runtime has given up, and its DEL may have come already.
+            // The CNI plugin was killed: the runtime has given up, and may have sent its DEL already.
             if (queued.is_abandoned)() {
                 info!("the container runtime abandoned the ADD for pod {}", queued.add.pod);
                 continue;
@@ -151,7 +151,7 @@ impl Pods {
         moved
     }
 
-    /// A DEL ends the ADDs of its interface.
+    /// Fails all pending CNI ADD requests of an interface, because it is being deleted.
     pub(super) fn cancel_adds(&mut self, key: &AttachmentKey) {
         let gone = self.queued.extract_if(.., |queued| queued.add.key == *key);
         let replies = gone.map(|queued| queued.reply);
@@ -161,7 +161,7 @@ impl Pods {
         }
     }
 
-    /// Makes the choices for a new interface; nothing of it is in the kernel yet.
+    /// Chooses the addresses and names of a new interface, and records them. Does not create the interface yet.
     fn begin(
         &mut self,
         queued: &mut QueuedAdd,
@@ -183,7 +183,7 @@ impl Pods {
         }
         let is_recent = self.recently_detached_netns.contains(&(place.device, place.inode));
         if !queued.has_swept && (!self.leftovers_swept || is_recent) {
-            // A deleted interface may still be there, with the name and the routes that the new one is to have.
+            // A deleted interface may still exist, with the name and routes that the new one needs.
             kernel.request_sweep();
             queued.has_swept = true;
             return Err(NotBegun::AfterNextRound);
@@ -191,10 +191,10 @@ impl Pods {
         let attach = attach(add, place, given, kernel.kernel_ref())?;
         let is_recorded = state.attach(attach).map_err(|refused| refuse(add, &refused, state))?;
         if !is_recorded {
-            // The next agent would take it for another program's.
+            // Undo the allocation. Without a record on disk, the next agent would not recognize the interface.
             state.apply(Update::InterfaceDown(add.key.clone()));
             let reason = state.journal().failure().unwrap_or_default();
-            return Err(failure(FailureCode::TryAgain, of_pod(add, reason)).into());
+            return Err(failure(FailureCode::TryAgain, with_pod_name(add, reason)).into());
         }
         reach(Point::AddRecorded);
         let netns =
@@ -217,7 +217,7 @@ impl Pods {
             return Err(invalid(add, "the given path is not a network namespace"));
         };
         if self.own_netns == (device, inode) {
-            if is_of_docker(add) {
+            if is_from_docker(add) {
                 return Ok(NetnsPlace::unmade(add.netns.clone()));
             }
             return Err(invalid(add, "its network namespace is the node's own"));
@@ -225,9 +225,11 @@ impl Pods {
         Ok(NetnsPlace { path: add.netns.clone(), device, inode })
     }
 
-    /// Detaches a container that comes again in another namespace, as after a reboot or a runtime's crash: nobody deletes
-    /// its old interface. The kernel reuses a namespace's number, so one whose host end is gone counts as another: both
-    /// ends of a veth go along with a namespace (net/core/dev.c, default_device_exit_batch).
+    /// Detaches a container's previous interface if the container is added again in another namespace. That happens
+    /// after a reboot or a runtime's crash, when no DEL is sent. Returns true if an interface was detached.
+    ///
+    /// The kernel reuses inode numbers, so a namespace also counts as different if the host end is gone: destroying a
+    /// namespace deletes both ends of its veth pairs (net/core/dev.c, `default_device_exit_batch`).
     fn remove_previous_attachment(
         &mut self,
         add: &Add,
@@ -235,11 +237,11 @@ impl Pods {
         state: &mut NodeState,
         kernel: &KernelSync<impl NodeKernel>,
     ) -> bool {
-        // A kernel that cannot be read shows nothing of what is gone.
+        // While the observed state is outdated, it cannot show whether the host end is gone.
         if kernel.view().is_stale() {
             return false;
         }
-        // While another request adds it, this one is refused.
+        // If another ADD of this interface is in progress, keep it. This request is then rejected.
         let attached =
             state.world().workloads.endpoint(&add.key).filter(|attached| attached.phase != Phase::Adding);
         let Some(attached) = attached else { return false };
@@ -251,11 +253,11 @@ impl Pods {
         }
         info!("pod {}: container {} was added again; removing its previous interface", add.pod, add.key);
         state.apply(Update::Detach(add.key.clone()));
-        self.unattended.insert(add.key.clone());
+        self.background_removals.insert(add.key.clone());
         true
     }
 
-    /// Moves every ADD that has begun by one step.
+    /// Advances each CNI ADD in progress by one stage. Returns true if any of them made progress.
     pub(super) fn advance_adds(
         &mut self,
         state: &mut NodeState,
@@ -280,7 +282,7 @@ impl Pods {
                 }
                 Ok(Next::Attached(answer)) => {
                     kernel.release(&key);
-                    // From now on the link is wanted without a namespace to make it in, as after a restart.
+                    // Recompute the link's desired state without the namespace handle, as after a restart.
                     state.mark_dirty(Scope::Endpoint(key));
                     add.reply.send(Ok(Added { name_servers: names.servers(state.world()), ..answer }));
                 }
@@ -293,7 +295,7 @@ impl Pods {
         moved
     }
 
-    /// Removes what there is of an interface whose ADD failed.
+    /// Removes the partly created interface of a failed CNI ADD.
     fn abort_attach(
         &mut self,
         key: AttachmentKey,
@@ -302,15 +304,15 @@ impl Pods {
     ) {
         kernel.release(&key);
         state.apply(Update::Detach(key.clone()));
-        self.unattended.insert(key);
+        self.background_removals.insert(key);
     }
 }
 
-/// What follows a stage.
+/// The result of running one stage of a CNI ADD.
 #[allow(clippy::large_enum_variant, reason = "it lives for a moment")]
 enum Next {
     Stage(Stage),
-    /// The stage is repeated when a sweep of conntrack has finished.
+    /// The stage must be repeated after stale conntrack entries have been deleted.
     Wait(Stage),
     Attached(Added),
 }
@@ -375,14 +377,16 @@ fn next_stage(
 }
 
 fn refuse(add: &Add, refused: &Refused, state: &NodeState) -> NotBegun {
-    let failure = failure(code_of(refused, state), of_pod(add, refused));
+    let failure = failure(code_of(refused, state), with_pod_name(add, refused));
     let is_retried = is_retryable(refused, state) && !is_port_in_use(add, refused, state);
     if is_retried { NotBegun::NotYet(failure) } else { NotBegun::Refused(failure) }
 }
 
-/// Whether a container wants the port of another one that stays. Docker and podman delete a container before they start the next
-/// one in its place; other runtimes may do it afterwards. Its own port may still lead to the interface that it had: Docker gives up
-/// deleting that while no agent answers, and starts the container again.
+/// Returns true if a container requests a host port that another running container holds, so that waiting is pointless.
+///
+/// Docker and podman delete a container before starting its replacement, while other runtimes may delete it afterwards.
+/// A port that the container's own previous interface holds does not count: if the agent is down, Docker gives up
+/// deleting that interface and restarts the container anyway.
 fn is_port_in_use(add: &Add, refused: &Refused, state: &NodeState) -> bool {
     let Refused::HostPortTaken { pod, .. } = refused else { return false };
     let mut holders = state.world().workloads.endpoints().filter(|attached| attached.endpoint.pod == *pod);
@@ -395,11 +399,11 @@ pub(super) fn code_of(refused: &Refused, state: &NodeState) -> FailureCode {
     if is_temporary { FailureCode::TryAgain } else { FailureCode::Invalid }
 }
 
-/// Whether the next moments may bring what is missing: the rest of the initial sync, a block, the Pod, or a port.
+/// Returns true if the ADD may succeed shortly, once the initial sync ends or a block, Pod object or port is available.
 pub(super) fn is_retryable(refused: &Refused, state: &NodeState) -> bool {
     match refused {
         Refused::Exists { .. } | Refused::TwoAddresses(..) | Refused::BadAddress(_) => false,
-        // Another pod may be on its way out.
+        // The pod that holds the port or address may be about to be deleted.
         Refused::PodNotReported
         | Refused::HostPortTaken { .. }
         | Refused::NotLent { .. }
@@ -409,7 +413,8 @@ pub(super) fn is_retryable(refused: &Refused, state: &NodeState) -> bool {
     }
 }
 
-/// What the runtime wants, with the random numbers that the choices need and what the pod has already.
+/// Builds the attach request from an ADD, with a random link name and MAC address, and the pod's existing default
+/// routes.
 fn attach(
     add: &Add,
     place: NetnsPlace,
@@ -417,7 +422,8 @@ fn attach(
     kernel: &impl NodeKernel,
 ) -> Result<Attach, Failure> {
     let mut bytes = [0; 12];
-    random(&mut bytes).map_err(|error| failure(FailureCode::TryAgain, of_pod(add, format!("{error:#}"))))?;
+    random(&mut bytes)
+        .map_err(|error| failure(FailureCode::TryAgain, with_pod_name(add, format!("{error:#}"))))?;
     let [a, b, c, d, e, f, mac @ ..] = bytes;
     let link = format!("tt{a:02x}{b:02x}{c:02x}{d:02x}{e:02x}{f:02x}");
     let about = format!("pod {}", add.pod);
@@ -444,13 +450,13 @@ fn attach(
     })
 }
 
-/// Docker makes the container's namespace later, so the driver hands over the node's own.
-fn is_of_docker(add: &Add) -> bool {
+/// Returns true for an ADD from Docker. Docker creates the container's namespace later, so its ADD carries the node's.
+fn is_from_docker(add: &Add) -> bool {
     add.container.as_ref().map(|it| it.runtime) == Some(Runtime::Docker)
 }
 
 fn invalid(add: &Add, reason: impl std::fmt::Display) -> Failure {
-    failure(FailureCode::Invalid, of_pod(add, reason))
+    failure(FailureCode::Invalid, with_pod_name(add, reason))
 }
 
 fn deleted(key: &AttachmentKey) -> String {

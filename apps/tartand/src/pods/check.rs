@@ -1,4 +1,4 @@
-//! A CHECK: compares an interface with what it should be, and changes nothing.
+//! Handles the CNI command CHECK: compares an interface with its desired state, without changing anything.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
@@ -14,7 +14,7 @@ use crate::pods::Pods;
 use crate::reply::{Reply, failure};
 use crate::state::NodeState;
 
-/// A CHECK that is answered at the end of the tick.
+/// A CNI CHECK request that is answered at the end of this iteration of the event loop.
 pub(super) struct QueuedCheck {
     pub(super) check: Check,
     pub(super) netns: Option<OwnedFd>,
@@ -22,7 +22,7 @@ pub(super) struct QueuedCheck {
 }
 
 impl Pods {
-    /// Answers every CHECK by what the kernel has now.
+    /// Answers all queued CNI CHECK requests from the kernel's current state.
     pub(crate) fn answer_checks(&mut self, state: &NodeState, kernel: &KernelSync<impl NodeKernel>) {
         for QueuedCheck { check, netns, reply } in std::mem::take(&mut self.checks) {
             reply.send(answer(&check, netns.as_ref(), state, kernel));
@@ -36,7 +36,7 @@ fn answer(
     state: &NodeState,
     kernel: &KernelSync<impl NodeKernel>,
 ) -> Result<(), Failure> {
-    if !state.is_wanted(&check.key) {
+    if !state.is_in_service(&check.key) {
         let message = format!("container {}: no such interface was added on this node", check.key);
         return Err(failure(FailureCode::NotFound, message));
     }

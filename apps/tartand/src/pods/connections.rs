@@ -1,5 +1,7 @@
-//! Connections that are older than policy: the kernel tracks none until policies are enforced, and from a packet in the middle it
-//! cannot tell who opened one. An SSH session of the node's is judged, too, once a policy is about its links.
+//! Adds conntrack entries for TCP connections that were opened before policy enforcement began.
+//!
+//! The kernel tracks no connections until then, and cannot tell client from server by a packet in mid-stream. This
+//! includes the node's own connections, such as SSH sessions, once a policy applies to the node's interfaces.
 
 use std::os::fd::AsFd;
 
@@ -7,18 +9,18 @@ use tartan_dataplane::policy::PolicyKey;
 use tracing::{info, warn};
 
 use crate::kernel::{KernelSync, NodeKernel};
-use crate::pods::recreate::open_place;
+use crate::pods::recreate::open_pod_netns;
 use crate::state::NodeState;
 
-/// Tells the node's kernel who opened the connections of this node and its pods, if policies are about to be enforced first.
-pub(super) fn tell(state: &NodeState, kernel: &mut KernelSync<impl NodeKernel>) {
+/// Adds the TCP connections of this node and its pods to conntrack, unless policies are already enforced.
+pub(super) fn track_existing(state: &NodeState, kernel: &mut KernelSync<impl NodeKernel>) {
     if kernel.view().observed().rows.policy(PolicyKey::Table).is_some() {
         return;
     }
     let pods = state.world().workloads.endpoints().map(|attached| &attached.endpoint);
     let mut connections: Vec<_> = pods
         .filter_map(|pod| {
-            let netns = open_place(pod, kernel.kernel_ref()).ok()?;
+            let netns = open_pod_netns(pod, kernel.kernel_ref()).ok()?;
             let found = kernel.kernel_ref().tcp_connections(netns.as_fd());
             found.inspect_err(|error| warn!("pod {}: cannot list its connections: {error}", pod.pod)).ok()
         })
@@ -28,7 +30,8 @@ pub(super) fn tell(state: &NodeState, kernel: &mut KernelSync<impl NodeKernel>) 
         Ok(own) => connections.extend(own),
         Err(error) => warn!("cannot list the node's own connections: {error}"),
     }
-    // Of two ends on this node both tell: the kernel keeps what it is told first.
+    // A connection within this node is listed by both ends. The kernel keeps the first entry, so sort those whose
+    // direction is certain first.
     connections.sort_by_key(|connection| !connection.is_certain);
     match kernel.kernel().track(&connections) {
         Ok(0) => {}

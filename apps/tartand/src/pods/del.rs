@@ -1,4 +1,4 @@
-//! A DEL: an interface is marked, shut by the next reconciliation, and then released with its addresses.
+//! Handles a CNI DEL in steps: mark the interface, let the next reconciliation disable it, and release its addresses.
 
 use std::net::IpAddr;
 use std::time::Instant;
@@ -15,20 +15,20 @@ use crate::pods::recreate::is_container;
 use crate::reply::{Reply, failure};
 use crate::state::NodeState;
 
-/// Interfaces that a runtime waits to be rid of: one, or any number for a GC.
+/// A pending request to delete interfaces: one for the CNI command DEL, or any number for GC (garbage collection).
 pub(super) struct DelInProgress {
     pub(super) keys: Vec<AttachmentKey>,
     pub(super) reply: Reply<()>,
 }
 
-/// A DEL that is done, apart from the conntrack entries of these addresses.
+/// A CNI DEL that only waits for the conntrack entries of its addresses to be deleted.
 pub(super) struct ReleasedDel {
     addresses: Vec<IpAddr>,
     reply: Reply<()>,
 }
 
 impl Pods {
-    /// Releases what the last reconciliation has shut; returns whether anything moved.
+    /// Releases the interfaces that the last reconciliation disabled. Returns true if any DEL made progress.
     pub(super) fn advance_dels(
         &mut self,
         state: &mut NodeState,
@@ -43,12 +43,13 @@ impl Pods {
             });
         }
         let dels = std::mem::take(&mut self.detaching);
-        // A sweep may have ended after an earlier DEL was checked. Its wakeup is then used up, so all are checked again.
+        // A conntrack cleanup may have ended after an earlier CNI DEL was checked, and it wakes the loop only once.
+        // Report progress, so that all DELs are checked again.
         let mut moved = !dels.is_empty() || self.released.len() < waiting;
         for DelInProgress { keys, reply } in dels {
             let endpoints = keys.iter().filter_map(|key| state.world().workloads.endpoint(key));
             let addresses: Vec<IpAddr> = endpoints.flat_map(|it| it.endpoint.addresses.clone()).collect();
-            // One that fails does not keep the others.
+            // Release every interface, even if one fails.
             let failed: Vec<Failure> =
                 keys.iter().filter_map(|key| self.release(key, state, kernel).err()).collect();
             let lines: Vec<&str> = failed.iter().map(|failure| failure.message.as_str()).collect();
@@ -59,18 +60,18 @@ impl Pods {
                 }),
             }
             reach(Point::DelAnswered);
-            // Docker and podman do not ask a second time.
-            self.unattended.extend(keys.into_iter().filter(|key| is_container(key, state)));
+            // Docker and podman do not retry a failed DEL, so the agent does.
+            self.background_removals.extend(keys.into_iter().filter(|key| is_container(key, state)));
         }
-        // While nothing can be written down nothing can be released.
+        // Addresses cannot be released while the journal is not writable.
         if state.journal().failure().is_some() {
             return moved;
         }
-        for key in std::mem::take(&mut self.unattended) {
+        for key in std::mem::take(&mut self.background_removals) {
             match self.release(&key, state, kernel) {
                 Ok(()) => moved = true,
-                // Nobody will ask again, so the agent does.
-                Err(_) => drop(self.unattended.insert(key)),
+                // No runtime will repeat this DEL, so retry it later.
+                Err(_) => drop(self.background_removals.insert(key)),
             }
         }
         moved
@@ -89,7 +90,7 @@ impl Pods {
         }
     }
 
-    /// An interface is shut when its host end is down or gone; only then its addresses are free.
+    /// Releases the addresses of an interface that is being deleted. Fails unless its host end is down or gone.
     fn release(
         &mut self,
         key: &AttachmentKey,
@@ -117,7 +118,7 @@ impl Pods {
             ));
         }
         if !state.apply(Update::InterfaceDown(key.clone())) {
-            // The next agent would bring the record back: its addresses are not free.
+            // The journal still has the record, and the next agent would restore it. Keep the addresses allocated.
             state.apply(Update::RestoredEndpoint(endpoint.clone()));
             state.apply(Update::Detach(key.clone()));
             let reason = state.journal().failure().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The inside of a pod's namespace: a kernel like the node's, with rows of its own. This is the only place that changes it.
+//! Reconciles the kernel objects inside a pod's network namespace. No other module changes that namespace.
 
 use std::os::fd::BorrowedFd;
 use std::time::Instant;
@@ -12,7 +12,7 @@ use tartan_reconcile::{Dataplane, Reconciler, Sweep};
 use crate::kernel::{NodeKernel, describe};
 use crate::reply::{failure, kernel_failure};
 
-/// Brings the pod's end of an interface to what it should be.
+/// Brings the pod's end of an interface to the desired state.
 pub(super) fn set_up(
     kernel: &impl NodeKernel,
     choice: &EndpointChoice,
@@ -27,7 +27,8 @@ pub(super) fn set_up(
     rows.poll_events(&mut pod, Instant::now()).map_err(|error| kernel_failure(&about, &error))?;
     let outdated = with_other_prefix(&rows.observed().rows, &wanted);
     if !outdated.is_empty() {
-        // If this fails, the address stays twice for IPv4, and is reported as missing below for IPv6.
+        // If the removal fails, an IPv4 address remains with both prefix lengths. An IPv6 address is reported as
+        // missing below.
         drop(pod.apply(&outdated));
         // The kernel removes the routes that depend on an address without reporting them.
         rows.request_full_resync();
@@ -41,8 +42,8 @@ pub(super) fn set_up(
     }
 }
 
-/// Returns the steps that remove the pod's addresses where they have another prefix length, as after its network became or stopped
-/// being a segment. Other addresses in the pod are not Tartan's.
+/// Returns the steps that remove the pod's addresses if they have an outdated prefix length, as after the network
+/// changed to or from a layer 2 segment. Addresses that Tartan did not assign are left alone.
 fn with_other_prefix(found: &Rows, wanted: &Rows) -> Vec<Step> {
     let replaces = |new: &Row, old: &Row| match (new, old) {
         (Row::Address(new), Row::Address(old)) => {
@@ -56,7 +57,6 @@ fn with_other_prefix(found: &Rows, wanted: &Rows) -> Vec<Step> {
     outdated.map(|row| Step::Remove { row: row.clone() }).collect()
 }
 
-/// Whether the pod's end of an interface is up.
 pub(super) fn is_up(
     kernel: &impl NodeKernel,
     pod: &PodName,
@@ -68,7 +68,8 @@ pub(super) fn is_up(
     Ok(found.rows.link(interface).is_some_and(|link| link.up))
 }
 
-/// Removes the pod's end of an interface whose host end was not deleted but moved away. It is known by its name and MAC.
+/// Removes the pod's end of an interface, which still exists if the host end was moved instead of deleted. The link
+/// must have the expected name and MAC address.
 pub(super) fn remove_other_end(
     kernel: &impl NodeKernel,
     choice: &EndpointChoice,

@@ -1,7 +1,8 @@
-//! Pods' interfaces: each request of a container runtime is a value that moves step by step.
+//! Manages pods' interfaces. Each request from a container runtime is a small state machine.
 //!
-//! An ADD goes `queued -> recorded -> host end ready -> pod end ready -> attached`, a DEL `detached -> shut -> released`.
-//! [`Pods::advance`] moves each by at most one step; between two steps the event loop reconciles the node's kernel.
+//! An ADD goes through `queued -> recorded -> host end ready -> pod end ready -> attached`, and a DEL through
+//! `detached -> disabled -> released`. [`Pods::advance`] moves each request by at most one step. Between two steps, the
+//! event loop reconciles the node's kernel.
 
 mod add;
 mod check;
@@ -24,7 +25,7 @@ use tartan_fault::{Point, reach};
 use tartan_kernel::netns::NetnsId;
 use tartan_model::{AttachmentKey, IfName, PodName};
 
-pub(crate) use recreate::open_place;
+pub(crate) use recreate::open_pod_netns;
 pub use request::PodRequest;
 pub use runtimes::{DockerStatus, RuntimeReport};
 
@@ -40,39 +41,40 @@ use del::{DelInProgress, ReleasedDel};
 use recreate::InterfaceFailure;
 use runtimes::Runtimes;
 
-/// How long until an interface that could not be repaired is tried again.
+/// Delay before a failed repair or removal of an interface is retried.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// The requests on their way, and what is wrong with interfaces that should work.
+/// The pending requests of container runtimes, and the state of repairs to existing interfaces.
 pub struct Pods {
     own_netns: NetnsId,
     queued: Vec<QueuedAdd>,
     attaching: BTreeMap<AttachmentKey, AddInProgress>,
     detaching: Vec<DelInProgress>,
     released: Vec<ReleasedDel>,
-    /// Interfaces to remove that no runtime waits for.
-    unattended: BTreeSet<AttachmentKey>,
+    /// Interfaces that must be removed although no runtime is waiting for a reply.
+    background_removals: BTreeSet<AttachmentKey>,
     checks: Vec<QueuedCheck>,
     /// Interfaces whose host end is gone.
     missing_host_links: BTreeSet<AttachmentKey>,
-    /// Interfaces whose host end is being made again, shut until the pod's end is ready.
+    /// Interfaces whose host end is being recreated. It stays down until the pod's end is ready.
     recreating: BTreeSet<AttachmentKey>,
     failures: BTreeMap<AttachmentKey, InterfaceFailure>,
-    /// Namespaces that interfaces left since the last sweep: their links may still be there.
+    /// Network namespaces that may still contain the link of a deleted interface, until leftover links are next
+    /// removed.
     recently_detached_netns: BTreeSet<NetnsId>,
-    /// Whether the links that the last agent left are gone.
+    /// True once the previous agent's leftover links have been removed.
     leftovers_swept: bool,
-    /// Whether it was looked for pods whose records are lost.
-    has_sought_lost: bool,
+    /// True once the agent has checked for running pods that are missing from the journal.
+    has_checked_lost_pods: bool,
     retry_at: Option<Instant>,
     runtimes: Runtimes,
 }
 
 impl Pods {
-    /// The interfaces that the state remembers; those that were on their way out go on.
+    /// Creates the component, and resumes the removal of interfaces that the previous agent was deleting.
     ///
     /// # Errors
-    /// When the node's own namespace cannot be told from others.
+    /// Fails if the node's own network namespace cannot be identified.
     pub(crate) fn restore(state: &NodeState, kernel: &impl NodeKernel) -> anyhow::Result<Pods> {
         Ok(Pods {
             own_netns: kernel.own_netns()?,
@@ -80,20 +82,19 @@ impl Pods {
             attaching: BTreeMap::new(),
             detaching: Vec::new(),
             released: Vec::new(),
-            unattended: state.leaving().collect(),
+            background_removals: state.leaving().collect(),
             checks: Vec::new(),
             missing_host_links: BTreeSet::new(),
             recreating: BTreeSet::new(),
             failures: BTreeMap::new(),
             recently_detached_netns: BTreeSet::new(),
             leftovers_swept: false,
-            has_sought_lost: false,
+            has_checked_lost_pods: false,
             retry_at: None,
             runtimes: Runtimes::default(),
         })
     }
 
-    /// Takes a request in.
     pub(crate) fn submit(
         &mut self,
         request: PodRequest,
@@ -110,7 +111,7 @@ impl Pods {
                 reach(Point::DelTaken);
                 self.detach(vec![key], Some(reply), state, kernel);
             }
-            // None of them is being added: an ADD of the same tick has not begun.
+            // CNI garbage collection does not affect an ADD from the same loop iteration: that ADD has not begun yet.
             PodRequest::Gc { list, valid, reply } => {
                 reach(Point::DelTaken);
                 self.detach(state.world().workloads.stale(&list, &valid), Some(reply), state, kernel);
@@ -128,7 +129,7 @@ impl Pods {
         }
     }
 
-    /// Removes all interfaces, and begins no ADD any more: the node leaves the cluster.
+    /// Rejects queued ADDs and removes all interfaces, because the node is leaving the cluster.
     pub(crate) fn detach_all(&mut self, state: &mut NodeState, kernel: &mut KernelSync<impl NodeKernel>) {
         for queued in std::mem::take(&mut self.queued) {
             queued.refuse(failure(FailureCode::Stopping, "this node is leaving the cluster"));
@@ -138,7 +139,7 @@ impl Pods {
         self.detach(keys, None, state, kernel);
     }
 
-    /// Moves every request by at most one step; returns whether any moved.
+    /// Advances every request by at most one step. Returns true if any request made progress.
     pub(crate) fn advance(
         &mut self,
         state: &mut NodeState,
@@ -152,7 +153,7 @@ impl Pods {
             self.recently_detached_netns.clear();
             self.leftovers_swept |= state.world().local.in_sync();
         }
-        self.unattended.extend(state.retry_journal(now));
+        self.background_removals.extend(state.retry_journal(now));
         let mut moved = self.advance_dels(state, kernel, sweeper, now);
         moved |= self.advance_adds(state, kernel, sweeper, names, now);
         moved |= self.begin_adds(state, kernel, now);
@@ -163,20 +164,21 @@ impl Pods {
         if moved {
             names.update_clients(state.world());
         }
-        // Where nothing moves, a kernel that cannot be read gets the time to be read again.
+        // Skip the read's rate limit only after progress, so that an unreadable kernel does not cause a busy loop.
         if moved && self.has_requests() {
             kernel.resync_without_delay();
         }
         moved
     }
 
-    /// Names pods that run although this node has no records of them, once: their interfaces are about to be removed, as only the
-    /// records tell which container has which. A pod that was deleted has its interface shut first.
+    /// Reports, once, the running pods that are missing from the journal. Their interfaces will be removed, because
+    /// only the journal maps interfaces to containers. Links that are down belong to deleted pods, and are not
+    /// reported.
     fn report_lost(&mut self, state: &mut NodeState, kernel: &KernelSync<impl NodeKernel>) {
-        if self.has_sought_lost || !state.world().local.in_sync() || kernel.view().is_stale() {
+        if self.has_checked_lost_pods || !state.world().local.in_sync() || kernel.view().is_stale() {
             return;
         }
-        self.has_sought_lost = true;
+        self.has_checked_lost_pods = true;
         let known: BTreeSet<&IfName> =
             state.world().workloads.endpoints().map(|attached| &attached.endpoint.link).collect();
         let lost = kernel.view().observed().rows.iter().filter_map(|row| match row {
@@ -195,7 +197,8 @@ impl Pods {
         }
     }
 
-    /// Adapts what was decided for a pod's interface to what its other end is ready for.
+    /// Prepares pods for a new desired state before it is applied. A pod's end is updated before its host end, and
+    /// existing connections are added to conntrack before policies are first enforced.
     pub(crate) fn adapt(
         &mut self,
         scope: &Scope,
@@ -204,7 +207,7 @@ impl Pods {
         kernel: &mut KernelSync<impl NodeKernel>,
     ) {
         if *scope == Scope::Policy && decision.choice.is_some() {
-            connections::tell(state, kernel);
+            connections::track_existing(state, kernel);
         }
         if let (Scope::Endpoint(key), Some(Choice::Endpoint(choice))) = (scope, &mut decision.choice) {
             if self.recreating.contains(key) {
@@ -215,26 +218,25 @@ impl Pods {
         }
     }
 
-    /// Why an interface is not as it should be, if that is known.
+    /// Returns why an interface could not be repaired or updated, if that has failed.
     pub(crate) fn failure(&self, key: &AttachmentKey) -> Option<&str> {
         self.failures.get(key).map(|failure| failure.reason.as_str())
     }
 
-    /// What is known of Docker and podman beside their containers.
     pub(crate) fn runtimes(&self) -> &Runtimes {
         &self.runtimes
     }
 
-    /// When the event loop has to tick for pods.
+    /// Returns the time at which this component next needs the event loop to run.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let adds = self.queued.iter().map(QueuedAdd::deadline);
         adds.chain(self.retry_at).chain(self.runtimes.deadline()).min()
     }
 
-    /// Schedules what this tick could not do.
+    /// Schedules a retry if a repair or removal is still outstanding.
     pub(crate) fn end_tick(&mut self, now: Instant) {
-        let may_pass = self.failures.values().any(|failure| !failure.permanent);
-        if may_pass || !self.unattended.is_empty() {
+        let has_temporary_failure = self.failures.values().any(|failure| !failure.permanent);
+        if has_temporary_failure || !self.background_removals.is_empty() {
             self.retry_at.get_or_insert(now + RETRY);
         }
     }
@@ -243,10 +245,10 @@ impl Pods {
         !(self.queued.is_empty()
             && self.attaching.is_empty()
             && self.detaching.is_empty()
-            && self.unattended.is_empty())
+            && self.background_removals.is_empty())
     }
 
-    /// Marks interfaces to be shut, and remembers who waits for that.
+    /// Marks interfaces for deletion. `reply`, if given, is answered once they are released.
     fn detach(
         &mut self,
         keys: Vec<AttachmentKey>,
@@ -254,7 +256,7 @@ impl Pods {
         state: &mut NodeState,
         kernel: &mut KernelSync<impl NodeKernel>,
     ) {
-        // A runtime that repeats a failed DEL wants another attempt, not the last one's error.
+        // When a runtime repeats a failed DEL, try again instead of returning the previous error.
         kernel.retry_failed();
         for key in &keys {
             self.cancel_adds(key);
@@ -263,12 +265,12 @@ impl Pods {
         }
         match reply {
             Some(reply) => self.detaching.push(DelInProgress { keys, reply }),
-            None => self.unattended.extend(keys),
+            None => self.background_removals.extend(keys),
         }
     }
 }
 
-/// What a failure about an ADD begins with.
-fn of_pod(add: &Add, reason: impl std::fmt::Display) -> String {
+/// Prefixes an error message with the name of the ADD's pod.
+fn with_pod_name(add: &Add, reason: impl std::fmt::Display) -> String {
     format!("pod {}: {reason}", add.pod)
 }

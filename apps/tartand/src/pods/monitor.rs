@@ -19,7 +19,7 @@ impl Monitored for Pods {
         out.add_each(Code::DockerNetworkDiffers, &docker.network);
         out.add_each(Code::DockerNetworksNotIsolated, &docker.shared_subnets);
         out.add_each(Code::PublishedPortInUse, &runtimes.port_conflicts);
-        out.extend(stayed_down(&docker.stayed_down));
+        out.extend(stayed_down(&docker.failed_to_start));
         if let Some(message) = &runtimes.podman {
             let count = awaiting_labels(cx.world, Runtime::Podman).len();
             out.push(Report::new(Code::ContainerLabelsUnknown, message).counting(count));

@@ -1,5 +1,5 @@
-//! Repair of what rows alone cannot bring back: an interface whose host end is gone, and the pod's end behind it.
-//! The pod's namespace is found by the path that it was added with.
+//! Recreates a pod's veth pair if its host end has disappeared. The reconciler cannot do this alone, because it needs
+//! the pod's network namespace, which is reopened by the path from the original ADD.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
@@ -15,13 +15,13 @@ use crate::kernel::{KernelSync, NodeKernel};
 use crate::pods::{Pods, inside};
 use crate::state::NodeState;
 
-/// Why an interface is not there, or not as it should be.
+/// The reason why an interface could not be recreated or updated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct InterfaceFailure {
     pub(crate) reason: String,
-    /// Its namespace is gone, so trying again does not help.
+    /// True if the pod's network namespace is gone, so that retrying cannot help.
     pub(super) permanent: bool,
-    /// The pod's end is not as the node's is to be.
+    /// True if the pod's end still needs an update before the host end may change.
     pub(super) is_behind: bool,
 }
 
@@ -38,7 +38,7 @@ impl From<String> for InterfaceFailure {
 }
 
 impl Pods {
-    /// Makes interfaces again whose host end is gone, and with it the pod's end; returns whether any moved.
+    /// Recreates the interfaces whose veth pair has disappeared. Returns true if any of them made progress.
     pub(super) fn recreate_missing(
         &mut self,
         state: &mut NodeState,
@@ -46,19 +46,19 @@ impl Pods {
         now: Instant,
     ) -> bool {
         let mut moved = self.finish_recreated(state, kernel);
-        // Failed attempts wait for their time.
+        // Skip interfaces whose last repair failed: `retry_failures` adds them when their retry is due.
         let missing = kernel.take_missing_host_links().into_iter();
         self.missing_host_links.extend(missing.filter(|key| !self.failures.contains_key(key)));
         self.retry_failures(state, now);
         for key in std::mem::take(&mut self.missing_host_links) {
-            if !state.is_wanted(&key) || !is_lost(&key, state, kernel) {
+            if !state.is_in_service(&key) || !is_lost(&key, state, kernel) {
                 continue;
             }
             moved = true;
             match begin_recreation(&key, state, kernel) {
                 Ok(true) => drop(self.recreating.insert(key.clone())),
                 Ok(false) => drop(self.failures.remove(&key)),
-                // Its runtime deletes it once, whether an agent hears of that or not.
+                // Docker and podman send a DEL only once, so it is lost if the agent was down at the time.
                 Err(failure) if failure.permanent && is_container(&key, state) => {
                     info!("container {key} has exited; removing its interface");
                     self.detach(vec![key], None, state, kernel);
@@ -72,11 +72,12 @@ impl Pods {
         moved | self.release_abandoned(state, kernel)
     }
 
-    /// Releases interfaces of sandboxes that ended without a DEL, as when another plugin fails. Returns true if there were any.
+    /// Releases interfaces of sandboxes that ended without a CNI DEL, as when another plugin fails. Returns true if
+    /// there were any.
     fn release_abandoned(&mut self, state: &mut NodeState, kernel: &mut KernelSync<impl NodeKernel>) -> bool {
         let works = |endpoint: &Endpoint| kernel.view().has_link(&endpoint.link);
         let is_abandoned = |key: &&AttachmentKey| {
-            state.is_wanted(key)
+            state.is_in_service(key)
                 && is_lost(key, state, kernel)
                 && query::is_abandoned(state.world(), key, works)
         };
@@ -92,7 +93,8 @@ impl Pods {
         true
     }
 
-    /// Host ends that the last reconciliation made, shut: the next decision sets up the pod's end and opens them.
+    /// Finishes the interfaces whose host end the last reconciliation recreated in the down state. Has their desired
+    /// state recomputed, which sets up the pod's end and brings them up.
     fn finish_recreated(&mut self, state: &mut NodeState, kernel: &mut KernelSync<impl NodeKernel>) -> bool {
         let recreated = std::mem::take(&mut self.recreating);
         let moved = !recreated.is_empty();
@@ -111,22 +113,22 @@ impl Pods {
         moved
     }
 
-    /// Where the MTU is to change, or a shut interface is opened, the pod's end goes first: if the agent dies in between,
-    /// the host end still shows that there is something to do. Where that fails, the host end stays as it is.
+    /// Updates the pod's end before the host end changes its MTU or comes up. If the agent dies in between, the
+    /// outdated host end shows the next agent that work remains. If the update fails, the host end is left unchanged.
     pub(super) fn update_pod_side_first(
         &mut self,
         choice: &mut EndpointChoice,
         state: &mut NodeState,
         kernel: &KernelSync<impl NodeKernel>,
     ) {
-        // Docker is not done with it.
+        // Docker has not moved the interface into the container yet.
         if choice.endpoint.is_outside() {
             return;
         }
         let key = choice.endpoint.key.clone();
         let is_behind = self.failures.get(&key).is_some_and(|failure| failure.is_behind);
         let Some((was_up, mtu)) = pod_side_outdated(choice, is_behind, kernel) else { return };
-        let updated = open_place(&choice.endpoint, kernel.kernel_ref()).and_then(|netns| {
+        let updated = open_pod_netns(&choice.endpoint, kernel.kernel_ref()).and_then(|netns| {
             inside::set_up(kernel.kernel_ref(), choice, netns.as_fd()).map_err(InterfaceFailure::from)
         });
         match updated {
@@ -146,7 +148,7 @@ impl Pods {
         self.failures.insert(key, failure);
     }
 
-    /// Tries again what may have become possible, when it is time.
+    /// Queues the repairs that failed temporarily, if their retry is due.
     fn retry_failures(&mut self, state: &mut NodeState, now: Instant) {
         if self.retry_at.is_none_or(|at| now < at) {
             return;
@@ -158,14 +160,16 @@ impl Pods {
         }
     }
 
-    /// Forgets failures of interfaces that are deleted or work again. In the second case another program made the link, and
-    /// the kernel did not report what stands on it: it is read again.
+    /// Clears the failures of interfaces that were deleted or work again.
+    ///
+    /// If an interface works again, another program has restored its link. The kernel did not report the addresses and
+    /// routes on that link, so a full resync is requested.
     fn forget_repaired(&mut self, state: &NodeState, kernel: &mut KernelSync<impl NodeKernel>) {
         let before = self.failures.len();
         let mut is_back = false;
         self.failures.retain(|key, failure| {
             let fails = still_fails(key, failure, state, kernel);
-            is_back |= !fails && state.is_wanted(key);
+            is_back |= !fails && state.is_in_service(key);
             fails
         });
         if is_back && self.failures.len() < before {
@@ -182,10 +186,10 @@ fn still_fails(
 ) -> bool {
     let Some(choice) = wanted_choice(key, state) else { return false };
     let is_outdated = || pod_side_outdated(&choice, failure.is_behind, kernel).is_some();
-    state.is_wanted(key) && (is_lost(key, state, kernel) || is_outdated())
+    state.is_in_service(key) && (is_lost(key, state, kernel) || is_outdated())
 }
 
-/// What is decided for an interface, if it should be up.
+/// Returns the desired settings of an interface, or `None` if it should not be up.
 pub(super) fn wanted_choice(key: &AttachmentKey, state: &NodeState) -> Option<EndpointChoice> {
     match state.world().decide(&Scope::Endpoint(key.clone())).choice {
         Some(Choice::Endpoint(choice)) if choice.is_up() => Some(choice),
@@ -193,13 +197,15 @@ pub(super) fn wanted_choice(key: &AttachmentKey, state: &NodeState) -> Option<En
     }
 }
 
-/// Whether an interface is of a runtime that asks without CNI.
+/// Returns true if an interface belongs to a Docker or podman container instead of a CNI pod.
 pub(super) fn is_container(key: &AttachmentKey, state: &NodeState) -> bool {
     state.world().workloads.endpoint(key).is_some_and(|attached| attached.endpoint.container.is_some())
 }
 
-/// How the host end is, if the pod's end has to be changed before it. The MAC address of a bridge changes with the node's
-/// name, and the pods on it know it as their gateway's.
+/// If the pod's end must be updated first, returns whether the host end is up, and its current MTU.
+///
+/// This includes a change of the bridge's MAC address, which depends on the node's name. Pods on the bridge use it as
+/// their gateway's MAC address.
 fn pod_side_outdated(
     choice: &EndpointChoice,
     is_behind: bool,
@@ -213,7 +219,7 @@ fn pod_side_outdated(
     (choice.is_up() && is_outdated).then_some((link.up, link.mtu))
 }
 
-/// Whether an interface's host end is not there, whatever else may have its name.
+/// Returns true if an interface's host end is missing. Another program's link with the same name does not count.
 fn is_lost(key: &AttachmentKey, state: &NodeState, kernel: &KernelSync<impl NodeKernel>) -> bool {
     state
         .world()
@@ -222,8 +228,8 @@ fn is_lost(key: &AttachmentKey, state: &NodeState, kernel: &KernelSync<impl Node
         .is_some_and(|attached| !kernel.view().has_link(&attached.endpoint.link))
 }
 
-/// Prepares the pod's namespace, so that the next reconciliation makes both ends again. Returns false if the interface is to
-/// carry nothing, so that it need not be there.
+/// Prepares the pod's namespace, so that the next reconciliation recreates the veth pair. Returns false if the
+/// interface should be down anyway, and need not be recreated.
 fn begin_recreation(
     key: &AttachmentKey,
     state: &NodeState,
@@ -231,21 +237,25 @@ fn begin_recreation(
 ) -> Result<bool, InterfaceFailure> {
     let Some(choice) = wanted_choice(key, state) else { return Ok(false) };
     let Endpoint { pod, link, .. } = &choice.endpoint;
-    // A link of that name without our mark is another program's, even if it was ours: its other end is left alone, too.
+    // A link with this name but without Tartan's mark counts as another program's, even if Tartan created it. Leave
+    // both of its ends alone.
     if kernel.view().observed().foreign.contains_key(link) {
         let reason = format!(
             "pod {pod}: interface {link} already exists and is not managed by tartan: rename or remove it"
         );
         return Err(reason.into());
     }
-    let netns = open_place(&choice.endpoint, kernel.kernel_ref())?;
+    let netns = open_pod_netns(&choice.endpoint, kernel.kernel_ref())?;
     inside::remove_other_end(kernel.kernel_ref(), &choice, netns.as_fd())?;
     kernel.adopt(key.clone(), netns);
     Ok(true)
 }
 
-/// Opens the namespace that an interface was added in, if its path still leads there.
-pub(crate) fn open_place(endpoint: &Endpoint, kernel: &impl NodeKernel) -> Result<OwnedFd, InterfaceFailure> {
+/// Opens the network namespace in which an interface was added. Fails if its path no longer refers to that namespace.
+pub(crate) fn open_pod_netns(
+    endpoint: &Endpoint,
+    kernel: &impl NodeKernel,
+) -> Result<OwnedFd, InterfaceFailure> {
     let Endpoint { pod, netns: place, .. } = endpoint;
     let found = kernel.open_netns(Path::new(&place.path)).map_err(|error| {
         let permanent = match &error {

@@ -1,4 +1,4 @@
-//! What container runtimes ask for.
+//! The requests that container runtimes send to the event loop.
 
 use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
@@ -10,68 +10,51 @@ use tartan_model::{AttachmentKey, HostPort, InterfaceAddress, ListName};
 use crate::pods::RuntimeReport;
 use crate::reply::Reply;
 
-/// A request of a container runtime.
 #[allow(clippy::large_enum_variant, reason = "most are as large")]
 pub enum PodRequest {
-    /// Add an interface to a pod.
     Add {
-        /// What is wanted.
         add: Add,
-        /// The pod's network namespace.
         netns: Option<OwnedFd>,
-        /// Whether nobody waits for the answer any more.
+        /// Returns true if the client has disconnected.
         is_abandoned: Box<dyn Fn() -> bool + Send>,
-        /// Where the answer goes.
         reply: Reply<Added>,
     },
-    /// Remove an interface.
     Del {
-        /// Which one.
         key: AttachmentKey,
-        /// Where the answer goes.
         reply: Reply<()>,
     },
-    /// Remove the interfaces of a network that the runtime does not list any more.
+    /// Removes the interfaces of a network that the runtime no longer lists as valid.
     Gc {
-        /// What the runtime calls the network.
+        /// The network's name in the runtime's CNI configuration.
         list: ListName,
-        /// Those that stay.
+        /// The interfaces to keep.
         valid: BTreeSet<AttachmentKey>,
-        /// Where the answer goes.
         reply: Reply<()>,
     },
-    /// Keep an address for a container that Docker is about to add. Until then nobody else gets it who does not ask for it.
+    /// Reserves an address for a container that Docker is about to add. Only an ADD that requests the address gets it.
     Reserve {
-        /// What is wanted.
         wanted: Reservation,
-        /// Where the address goes, as the container's interface will carry it.
+        /// Receives the address, with the prefix length that the container's interface will have.
         reply: Reply<InterfaceAddress>,
     },
-    /// Replace the host ports of an interface. The reply comes once the kernel forwards them.
+    /// Replaces the host ports of an interface. The reply is sent once the kernel forwards them.
     Publish {
-        /// The interface.
         key: AttachmentKey,
-        /// The ports.
         ports: Vec<HostPort>,
-        /// Where the answer goes.
         reply: Reply<()>,
     },
-    /// Take note of what a runtime tells of a container that runs.
+    /// Records details, such as labels, that a runtime reports about a running container.
     Describe {
-        /// Its interface.
         key: AttachmentKey,
-        /// What is told.
         about: Description,
     },
-    /// Take note of how dealing with a runtime goes.
+    /// Updates the status of Docker or podman.
     Report(RuntimeReport),
-    /// Compare an interface with what it should be.
+    /// Compares an interface with its desired state.
     Check {
-        /// Which one, and what the runtime knows of it.
+        /// The interface, and the state that the runtime expects.
         check: Check,
-        /// The pod's network namespace.
         netns: Option<OwnedFd>,
-        /// Where the answer goes.
         reply: Reply<()>,
     },
 }

@@ -1,5 +1,5 @@
-//! Docker and podman beside the calls that add and delete: addresses that Docker has reserved, interfaces that it has moved into
-//! containers, and how dealing with both goes.
+//! Support for Docker and podman beyond ADD and DEL: address reservations, published ports, interfaces that Docker has
+//! moved into containers, and the status of both runtimes.
 
 use std::collections::BTreeSet;
 use std::os::fd::AsFd;
@@ -11,53 +11,52 @@ use tartan_decide::{EndpointChoice, Refused, Reservation, Scope, Update};
 use tartan_model::{AttachmentKey, HostPort, InterfaceAddress, NetnsPlace};
 
 use crate::kernel::{KernelSync, NodeKernel};
-use crate::pods::add::{PATIENCE, code_of, is_retryable};
+use crate::pods::add::{ADD_TIMEOUT, code_of, is_retryable};
 use crate::pods::recreate::wanted_choice;
 use crate::pods::{Pods, inside};
 use crate::reply::{Reply, failure, kernel_failure};
 use crate::state::NodeState;
 
-/// How dealing with a runtime goes.
+/// A status update about Docker or podman.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RuntimeReport {
-    /// What is wrong with Docker.
     Docker(DockerStatus),
-    /// Whose labels podman does not tell, and why, as people read it; None if it tells all.
+    /// A message that names the podman containers whose labels cannot be read, and why. `None` if there are none.
     Podman(Option<String>),
     /// Descriptions of the published ports of Docker's containers that another program has bound.
     PortConflicts(Vec<String>),
 }
 
-/// What is wrong with Docker.
+/// The current problems with Docker, as messages for the user.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DockerStatus {
-    /// Why it cannot be asked, as people read it.
+    /// The reason why Docker's API is unreachable.
     pub failure: Option<String>,
-    /// How its network `tartan` is not as it should be, as people read it.
+    /// How the Docker network `tartan` differs from its expected configuration.
     pub network: Option<String>,
-    /// Descriptions of its networks that share a subnet, and are therefore not isolated.
+    /// Descriptions of Docker networks that share a subnet, and are therefore not isolated.
     pub shared_subnets: Vec<String>,
-    /// The step that makes it use the node's name server, if it does not.
+    /// Instructions for making Docker use the node's name server, if it does not.
     pub dns_remedy: Option<String>,
-    /// The containers that it could not start.
-    pub stayed_down: Vec<String>,
+    /// The containers that Docker could not start.
+    pub failed_to_start: Vec<String>,
 }
 
-/// What is known of Docker and podman beside their containers.
+/// The status of Docker and podman, and their pending requests other than ADD and DEL.
 #[derive(Default)]
 pub(crate) struct Runtimes {
     pub(crate) docker: DockerStatus,
-    /// Whose labels podman does not tell, and why.
+    /// A message that names the podman containers whose labels cannot be read, and why.
     pub(crate) podman: Option<String>,
     pub(crate) port_conflicts: Vec<String>,
     reserving: Vec<QueuedReservation>,
-    /// Interfaces whose host ports have changed and are on their way into the kernel.
+    /// Interfaces whose new host ports are waiting for the next reconciliation.
     publishing: Vec<(AttachmentKey, Reply<()>)>,
-    /// Interfaces of containers that run, to be found where Docker has moved them.
+    /// Interfaces that Docker may have moved into their containers, and that must be looked up there.
     moved: BTreeSet<AttachmentKey>,
 }
 
-/// A reservation that waits for a block, or for an address of another node.
+/// A reservation that waits for a new address block, or for an address borrowed from another node.
 struct QueuedReservation {
     wanted: Reservation,
     reply: Reply<InterfaceAddress>,
@@ -66,7 +65,7 @@ struct QueuedReservation {
 
 impl Runtimes {
     pub(super) fn reserve(&mut self, wanted: Reservation, reply: Reply<InterfaceAddress>, now: Instant) {
-        self.reserving.push(QueuedReservation { wanted, reply, until: now + PATIENCE });
+        self.reserving.push(QueuedReservation { wanted, reply, until: now + ADD_TIMEOUT });
     }
 
     pub(super) fn note(&mut self, report: RuntimeReport) {
@@ -77,7 +76,6 @@ impl Runtimes {
         }
     }
 
-    /// Replaces the host ports of an interface.
     pub(super) fn publish(
         &mut self,
         key: AttachmentKey,
@@ -87,7 +85,8 @@ impl Runtimes {
     ) {
         let is_removal = ports.is_empty();
         match state.set_host_ports(key.clone(), ports) {
-            // Docker ignores a failed removal, and the journal is retried.
+            // Accept a removal even if the journal write failed: Docker would ignore the error, and the write is
+            // retried.
             Ok(is_recorded) if is_recorded || is_removal => self.publishing.push((key, reply)),
             Ok(_) => {
                 reply.send(Err(failure(FailureCode::TryAgain, state.journal().failure().unwrap_or_default())))
@@ -96,7 +95,7 @@ impl Runtimes {
         }
     }
 
-    /// Answers the requests for host ports, after the kernel was reconciled.
+    /// Answers the pending requests for host ports. Call this after the kernel has been reconciled.
     pub(super) fn confirm_ports(&mut self, state: &NodeState, kernel: &KernelSync<impl NodeKernel>) {
         for (key, reply) in self.publishing.drain(..) {
             let endpoint = state.world().workloads.endpoint(&key).map(|attached| &attached.endpoint);
@@ -105,19 +104,19 @@ impl Runtimes {
         }
     }
 
-    /// Has an interface be looked for in its container, if it was outside until now.
+    /// Schedules a lookup of an interface in its container's namespace, unless it has been found there already.
     pub(super) fn note_moved(&mut self, key: AttachmentKey) {
         self.moved.insert(key);
     }
 
-    /// When a reservation has to be answered.
+    /// Returns the time at which the oldest pending reservation times out.
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.reserving.iter().map(|queued| queued.until).min()
     }
 }
 
 impl Pods {
-    /// Answers every reservation that can be answered; returns whether there was one.
+    /// Answers the reservations that succeed, fail or time out now. Returns true if any succeeded.
     pub(super) fn answer_reservations(&mut self, state: &mut NodeState, now: Instant) -> bool {
         let mut moved = false;
         let mut waiting = BTreeSet::new();
@@ -143,7 +142,7 @@ impl Pods {
         moved
     }
 
-    /// Finishes the interfaces that Docker has moved into containers; returns whether there was one.
+    /// Sets up the interfaces that Docker has moved into containers. Returns true if any were set up.
     pub(super) fn enter_containers(
         &mut self,
         state: &mut NodeState,
@@ -153,7 +152,7 @@ impl Pods {
         for key in std::mem::take(&mut self.runtimes.moved) {
             let attached =
                 state.world().workloads.endpoint(&key).filter(|attached| attached.endpoint.is_outside());
-            if attached.is_none() || !state.is_wanted(&key) {
+            if attached.is_none() || !state.is_in_service(&key) {
                 continue;
             }
             let Some(choice) = wanted_choice(&key, state) else {
@@ -171,7 +170,7 @@ impl Pods {
                     state.apply(Update::MovedIntoContainer(key, endpoint.netns, interface));
                     moved = true;
                 }
-                // Whoever watches Docker tells of it again.
+                // Docker is not done yet. The thread that watches Docker will report the container again.
                 Ok(None) => {}
                 Err(failure) => state.record_error(failure.message),
             }
@@ -180,9 +179,10 @@ impl Pods {
     }
 }
 
-/// Finds an interface in its container and sets it up there; returns what was decided for it with its place. None as long as
-/// Docker is not done with it: the addresses that Docker is about to add must not be there already, and it sets the link up after
-/// that.
+/// Finds an interface in its container and sets it up. Returns `choice`, updated with the namespace and interface name.
+///
+/// Returns `None` until Docker has brought the link up. Docker adds the addresses before that, and fails if they
+/// already exist.
 fn enter(mut choice: EndpointChoice, kernel: &impl NodeKernel) -> Result<Option<EndpointChoice>, Failure> {
     let about = format!("pod {}", choice.endpoint.pod);
     let path = choice.endpoint.netns.path.clone();

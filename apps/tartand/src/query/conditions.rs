@@ -57,7 +57,7 @@ impl View<'_> {
         Peers { view: self, now: Some(self.prober.moment(self.now)) }
     }
 
-    /// Returns true if this node's conditions depend on which other agents run.
+    /// Returns true if this node's conditions depend on which other agents are running.
     pub(crate) fn needs_members(&self) -> bool {
         self.reachability().needs_members()
     }
@@ -67,7 +67,8 @@ impl View<'_> {
         self.collect(self.reachability(), members, mildest).into_sorted()
     }
 
-    /// Returns the conditions that affect this node's state, without durations, which would soon be out of date.
+    /// Returns the conditions that make this node degraded or worse. The messages omit durations, which would soon be
+    /// out of date.
     pub(super) fn lasting_conditions(&self, members: Option<&Members>) -> Vec<Report> {
         self.collect(Peers { view: self, now: None }, members, Severity::Degraded).into_sorted()
     }
@@ -127,10 +128,11 @@ impl View<'_> {
         }
     }
 
-    /// Returns why no pod should be scheduled here. `is_answering` is true if the store has just answered a request.
+    /// Returns the reasons why this node is not ready for pods. `is_answering` is true if the store has just answered a
+    /// request.
     pub(crate) fn unreadiness(&self, members: Option<&Members>, is_answering: bool) -> Vec<Report> {
         let mut reasons = self.conditions(members, Severity::NotReady);
-        // In a mesh, a note explains why this node is not a member yet.
+        // In a mesh, the backend may already report why this node is not a member yet.
         let is_explained = self.cluster.notes().iter().any(|note| note.code.severity() == Severity::NotReady);
         if !is_answering && self.cluster.connection().is_ok() && !is_explained {
             reasons.push(Report::new(Code::StoreUnavailable, "the store does not answer"));
@@ -138,7 +140,7 @@ impl View<'_> {
         reasons
     }
 
-    /// Returns why this node cannot confirm that its kernel enforces every object.
+    /// Returns the reasons why this node cannot confirm that its kernel enforces every object.
     pub(crate) fn unconfirmed(&self) -> Vec<String> {
         let reasons = self.conditions(None, Severity::NotReady).into_iter();
         reasons.filter(|report| !report.is_applied).map(|report| report.message).collect()

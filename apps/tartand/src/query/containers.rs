@@ -1,4 +1,4 @@
-//! Queries of the threads that serve Docker and podman.
+//! Queries that the threads for Docker and podman send to the event loop.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,29 +10,28 @@ use tartan_model::{AttachmentKey, Cidr, Endpoint, Family, HostPort, NetworkName,
 use crate::query::View;
 use crate::reply::failure;
 
-/// An interface of a container whose runtime asks without CNI.
+/// An interface of a Docker or podman container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RuntimeInterface {
-    /// The runtime's name for it.
+    /// The runtime's identifier for the interface.
     pub(crate) key: AttachmentKey,
-    /// The container's pod.
+    /// The pod name that represents the container.
     pub(crate) pod: PodName,
-    /// Whether the runtime has not told its labels yet.
+    /// True if the runtime has not reported the container's labels yet.
     pub(crate) awaits_labels: bool,
-    /// Whether it is not known where Docker has moved it.
+    /// True until the agent knows the network namespace into which Docker has moved the interface.
     pub(crate) is_outside: bool,
-    /// True if it is confined to its network.
+    /// True if the container may only communicate within its network.
     pub(crate) is_internal: bool,
-    /// The address families for which it has a default route.
+    /// The address families for which the interface has a default route.
     pub(crate) default_routes: Vec<Family>,
-    /// True if it has an IPv6 address.
     pub(crate) has_ipv6: bool,
-    /// The node's ports that are forwarded to it.
+    /// The node's ports that are forwarded to the container.
     pub(crate) host_ports: Vec<HostPort>,
 }
 
 impl View<'_> {
-    /// The interfaces that a runtime has been given, and has not deleted.
+    /// Returns the interfaces that are in service for a runtime's containers.
     pub(crate) fn interfaces_of(&self, runtime: Runtime) -> Vec<RuntimeInterface> {
         let interface = |endpoint: &Endpoint| {
             let container = endpoint.container.as_ref().filter(|container| container.runtime == runtime)?;
@@ -55,18 +54,17 @@ impl View<'_> {
         self.state.world().workloads.in_service().filter_map(interface).collect()
     }
 
-    /// The ranges that Docker's network `tartan` should have; none as long as they are not known.
+    /// Returns the subnets that the Docker network `tartan` should have. The list is empty until they are known.
     pub(crate) fn docker_subnets(&self) -> Vec<Cidr> {
         query::docker_subnets(self.state.world())
     }
 
-    /// Returns the pools of all ClusterNetworks.
     pub(crate) fn pools(&self) -> BTreeMap<Cidr, NetworkName> {
         let networks = self.state.world().networks.iter();
         networks.flat_map(|network| network.ranges().map(|pool| (pool, network.name.clone()))).collect()
     }
 
-    /// Whether a Docker network may have this range.
+    /// Checks that a Docker network may use this subnet.
     pub(crate) fn check_subnet(&self, subnet: &Cidr) -> Result<(), Failure> {
         let code = |refused: &Refused| match refused {
             Refused::NotInSync => FailureCode::TryAgain,

@@ -1,4 +1,5 @@
-//! What was refused: by the guards, by the kernel's counters, by policies, by the packet log, and by pods' proxies.
+//! Reports denied traffic: packets dropped by the anti-spoofing guards or by policies, and HTTP requests denied by
+//! proxies.
 
 use std::collections::BTreeMap;
 
@@ -13,21 +14,22 @@ use crate::reply::failure;
 use crate::state::time_of;
 
 impl View<'_> {
-    /// `tartan denied`.
+    /// Returns the rows of `tartan denied`.
     pub(crate) fn denied(&self) -> Result<Vec<DeniedRow>, Failure> {
         let mut rows = self.denied_by_guards()?;
         let world = self.state.world();
         let time = |after| time_of(self.denials.start() + after);
-        rows.extend(query::report_denials(world, self.denials.heard(), time));
+        rows.extend(query::report_denials(world, self.denials.denials(), time));
         rows.extend(query::report_refused_requests(
             world,
-            &self.proxies.refused_calls(self.denials.start()),
+            &self.proxies.denied_requests(self.denials.start()),
             time,
         ));
         Ok(rows)
     }
 
-    /// What the guards refused, by pod and reason; the counters of one interface in several tables make one row.
+    /// Returns the traffic that the anti-spoofing guards dropped, with one row per interface and reason. Counters from
+    /// several tables are added up.
     pub(super) fn denied_by_guards(&self) -> Result<Vec<DeniedRow>, Failure> {
         let counted = self.kernel.denied().map_err(|error| {
             failure(FailureCode::Kernel, format!("cannot read the log of denied packets: {error}"))

@@ -1,4 +1,4 @@
-//! The health of all nodes: this node's own, and what the others have published.
+//! The health of all nodes: this node's own conditions, and the summaries that other nodes have published.
 
 use std::cell::OnceCell;
 use std::net::IpAddr;
@@ -12,12 +12,11 @@ use crate::cluster::Members;
 use crate::monitor::{Conditions, Report};
 use crate::query::View;
 
-/// The health of the cluster as this node sees it.
 pub(crate) struct ClusterHealth<'a> {
     view: &'a View<'a>,
-    /// The nodes whose agents run. `None` if that was not asked, or if the store is unreachable.
+    /// The nodes whose agents are running. `None` if the list was not fetched, or if the store is unreachable.
     members: Option<&'a Members>,
-    /// This node's conditions, which take time to collect.
+    /// This node's conditions. They are expensive to collect, so that happens on first use.
     own: OnceCell<Vec<NodeCondition>>,
 }
 
@@ -26,10 +25,13 @@ impl<'a> ClusterHealth<'a> {
         ClusterHealth { view, members, own: OnceCell::new() }
     }
 
-    /// Returns the summary that this node publishes. It leaves out what other nodes have reported, so that one fault does not
-    /// cause rounds of writes, and trouble with the store, which could not be published in time.
+    /// Returns the health summary that this node publishes.
+    ///
+    /// It omits problems that other nodes have reported, so that one fault does not cause a cascade of writes. It also
+    /// omits store problems, which could not be published in time.
     pub(crate) fn summary(view: &View<'_>) -> HealthSummary {
-        // Whoever reads the summary is alive, so for the reader this node is isolated if no peer answers.
+        // Assume that all peers are running: any node that reads the summary is, so from its point of view this node is
+        // isolated if no peer answers.
         let all = || Members(view.state.world().peers.iter().map(|peer| peer.id).collect());
         let members = view.needs_members().then(all);
         let reports = view.lasting_conditions(members.as_ref()).into_iter();
@@ -47,7 +49,8 @@ impl<'a> ClusterHealth<'a> {
         self.members.is_some_and(|members| !members.is_alive(node))
     }
 
-    /// Returns what a peer has published, unless its agent is known to be down, or the store cannot report changes.
+    /// Returns a peer's published health. Returns `None` if it may be outdated, because the peer's agent is down or the
+    /// store is unreachable.
     fn published(&self, node: &NodeId) -> Option<&'a HealthSummary> {
         self.view
             .state
@@ -84,7 +87,7 @@ impl<'a> ClusterHealth<'a> {
         (state, summary.conditions.iter().map(row).collect())
     }
 
-    /// Returns what a forecast needs to know about a node.
+    /// Returns the facts about a node that are needed to predict the outages of a change.
     pub(crate) fn facts(&self, node: &NodeId) -> NodeFacts {
         let world = self.view.state.world();
         let peer = world.peers.get(node);
@@ -105,9 +108,9 @@ impl<'a> ClusterHealth<'a> {
     pub(super) fn conditions(&self, out: &mut Conditions) {
         let world = self.view.state.world();
         let peers = || world.peers.iter();
-        let ill: Vec<NodeId> =
+        let unhealthy: Vec<NodeId> =
             peers().map(|peer| peer.id).filter(|peer| self.concern(peer).is_some()).collect();
-        out.add_peers(world, &ill, |peer| {
+        out.add_peers(world, &unhealthy, |peer| {
             let condition = self.concern(peer)?;
             let state = if condition.is_unhealthy { HealthState::Unhealthy } else { HealthState::Degraded };
             Some(Report::new(
@@ -115,7 +118,8 @@ impl<'a> ClusterHealth<'a> {
                 format!("it reports itself {state}: {}", condition.message),
             ))
         });
-        // A silent peer has a warning already. One that never published its health may not run Tartan's agent at all.
+        // A peer that does not answer probes already has a warning. A peer that never published its health may not run
+        // Tartan's agent at all.
         let is_absent = |peer: &&Node| {
             self.is_down(&peer.id) && peer.health.is_some() && !self.view.prober.is_silent(&peer.id)
         };
@@ -124,7 +128,7 @@ impl<'a> ClusterHealth<'a> {
         out.add_peers(world, &absent, |_| Some(Report::new(Code::PeerAgentDown, message)));
     }
 
-    /// Returns the condition of a peer that matters most to this node.
+    /// Returns a published condition of a peer that affects this node, if any.
     fn concern(&self, peer: &NodeId) -> Option<&'a NodeCondition> {
         let this = self.view.state.world().local.id();
         let answers = self.view.prober.engine().health(peer) == Health::Works;
@@ -135,12 +139,12 @@ impl<'a> ClusterHealth<'a> {
         })
     }
 
-    /// Returns a known reason why packets between two addresses are dropped on the node of either end.
+    /// Returns a known reason why the client's or the server's node drops packets between two addresses.
     pub(crate) fn obstacle_between(&self, ends: [IpAddr; 2]) -> Option<String> {
         let world = self.view.state.world();
         let [client, server] = ends.map(|address| query::node_at(world, address));
         let (client, server) = client.zip(server)?;
-        // Conditions are about what a node forwards for its pods, which leaves out its own connections.
+        // Conditions describe the traffic that a node forwards for its pods, not the node's own connections.
         let own_traffic = ends.into_iter().filter(|address| query::is_node_address(world, *address));
         let unaffected: Vec<NodeId> =
             own_traffic.filter_map(|address| query::node_at(world, address)).collect();
@@ -151,8 +155,8 @@ impl<'a> ClusterHealth<'a> {
         self.obstacle((client, server), self.own_if_among([client, server]), &affects)
     }
 
-    /// Returns a function that finds a known reason why packets between some pods of this node and of a peer are dropped. It
-    /// takes the peer, and an address of each node in the network.
+    /// Returns a function that finds a known reason why pod traffic between this node and a peer is dropped. Its
+    /// arguments are the peer, and each node's address in the pod network.
     pub(crate) fn obstacles_to_peers(&self) -> impl Fn(NodeId, [IpAddr; 2]) -> Option<String> {
         let this = self.view.state.world().local.id();
         let own = self.own_if_among([this, this]);
@@ -180,7 +184,8 @@ impl<'a> ClusterHealth<'a> {
     ) -> Option<String> {
         let world = self.view.state.world();
         let this = world.local.id();
-        // Where this node is an end, callers have its own probes, which are more recent.
+        // If this node is one of the two, ignore conditions that come from probes: callers use this node's latest probe
+        // results instead.
         let has_own_probes = [one, other].contains(&this);
         [(one, other), (other, one)].into_iter().find_map(|(node, far_end)| {
             let conditions = if node == this { own } else { &self.published(&node)?.conditions };
@@ -195,8 +200,9 @@ impl<'a> ClusterHealth<'a> {
         })
     }
 
-    /// Describes the node of an end that cannot report its faults, for a connection whose packets were lost without a known cause.
-    pub(crate) fn silent_end(&self, ends: [IpAddr; 2]) -> Option<String> {
+    /// Returns a hint if either address is on another node whose health is unknown. Used when a test packet was lost
+    /// without a known cause.
+    pub(crate) fn unknown_health_hint(&self, ends: [IpAddr; 2]) -> Option<String> {
         let world = self.view.state.world();
         let mut nodes = ends.into_iter().filter_map(|address| query::node_at(world, address));
         let node = nodes.find(|node| *node != world.local.id() && self.published(node).is_none())?;
@@ -207,8 +213,9 @@ impl<'a> ClusterHealth<'a> {
         ))
     }
 
-    /// Returns a hint if the node of either end is unhealthy or unknown, so that a connection may fail for another reason.
-    pub(crate) fn doubt_between(&self, ends: [IpAddr; 2]) -> Option<String> {
+    /// Returns a hint if the client's or the server's node is unhealthy or its health is unknown, because an allowed
+    /// connection may then still fail.
+    pub(crate) fn health_hint(&self, ends: [IpAddr; 2]) -> Option<String> {
         let world = self.view.state.world();
         let mut nodes = ends.into_iter().filter_map(|address| query::node_at(world, address));
         nodes.find_map(|node| {

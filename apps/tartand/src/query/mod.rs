@@ -1,4 +1,4 @@
-//! What the agent answers to those who only want to know.
+//! Read-only queries of the agent's state.
 
 mod conditions;
 mod containers;
@@ -15,7 +15,7 @@ use std::time::Instant;
 use tartan_api::mesh::{PasswordTest, PasswordTestFailure, PasswordTestRow};
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::{
-    BgpPeerRow, CheckRow, EndpointRow, IpamRow, LeftBlock, MacRow, NodeRow, PeerRow, RouteRow,
+    BgpPeerRow, CheckRow, EndpointRow, IpamRow, MacRow, NodeRow, PeerRow, ReleasedBlock, RouteRow,
 };
 use tartan_decide::{ProbeSummary, Refused, Scope, Station, query};
 use tartan_model::{Endpoint, NetworkName, NodeId, NodeName, Path};
@@ -24,7 +24,7 @@ use tartan_probe::CheckResult;
 
 pub(crate) use containers::RuntimeInterface;
 pub(crate) use health::ClusterHealth;
-pub(crate) use plan::Assumption;
+pub(crate) use plan::Prediction;
 pub(crate) use proposal::NetworkProposal;
 
 use crate::cluster::{ClusterSync, KnownNode, KnownNodes, Members};
@@ -42,7 +42,7 @@ use crate::routing::Routing;
 use crate::state::{NodeState, time_of, time_of_millis};
 use crate::tunnel::{PasswordTrial, Tunnel};
 
-/// Read-only access to everything that the agent knows, at the end of a tick.
+/// Read-only access to everything that the agent knows, at the end of an event loop iteration.
 pub struct View<'a> {
     pub(crate) state: &'a NodeState,
     pub(crate) kernel: &'a KernelView,
@@ -60,14 +60,13 @@ pub struct View<'a> {
     pub(crate) now: Instant,
 }
 
-/// A question with the code that answers it.
+/// A query for the event loop: the data that it needs refreshed, and the closure that answers it.
 pub struct Query {
     pub(crate) needs: Needs,
     answer: Box<dyn FnOnce(&View<'_>) + Send>,
 }
 
 impl Query {
-    /// A question that `answer` is called for once.
     pub fn new(needs: Needs, answer: impl FnOnce(&View<'_>) + Send + 'static) -> Query {
         Query { needs, answer: Box::new(answer) }
     }
@@ -78,7 +77,7 @@ impl Query {
 }
 
 impl View<'_> {
-    /// `tartan nodes`.
+    /// Returns the rows of `tartan nodes`.
     pub(crate) fn nodes(&self, members: Option<&Members>) -> Vec<NodeRow> {
         let health = ClusterHealth::new(self, members);
         let rows =
@@ -90,8 +89,8 @@ impl View<'_> {
         rows.into_iter().map(with_health).collect()
     }
 
-    /// Returns the rows of `tartan check connectivity`. Probes are not forwarded as pods' packets are, so a row also fails if
-    /// either node knows of a rule or route that drops these.
+    /// Returns the rows of `tartan check connectivity`. Probes do not pass the forwarding path as pod traffic does, so
+    /// a row also fails if either node knows of a rule or route that drops pod traffic.
     pub(crate) fn connectivity(
         &self,
         results: Vec<CheckResult<NodeName>>,
@@ -114,7 +113,7 @@ impl View<'_> {
         rows
     }
 
-    /// `tartan peers`.
+    /// Returns the rows of `tartan peers`.
     pub(crate) fn peers(&self) -> Vec<PeerRow> {
         let now = self.prober.moment(self.now);
         let probed = |peer: &tartan_model::Node| {
@@ -137,7 +136,7 @@ impl View<'_> {
         .collect()
     }
 
-    /// `tartan macs`.
+    /// Returns the rows of `tartan macs`.
     pub(crate) fn macs(&self) -> Vec<MacRow> {
         let world = self.state.world();
         let row = |station: Station<'_>| MacRow {
@@ -151,7 +150,7 @@ impl View<'_> {
         rows
     }
 
-    /// `tartan endpoints`.
+    /// Returns the rows of `tartan endpoints`.
     pub(crate) fn endpoints(&self) -> Result<Vec<EndpointRow>, Failure> {
         let denied = self.denied_by_guards()?;
         Ok(query::report_endpoints(self.state.world(), &denied, |endpoint| self.is_ready(endpoint)))
@@ -163,12 +162,12 @@ impl View<'_> {
         is_open && self.is_in_sync(&Scope::Endpoint(endpoint.key.clone()))
     }
 
-    /// `tartan ipam`.
+    /// Returns the rows of `tartan ipam`.
     pub(crate) fn ipam(&self) -> Vec<IpamRow> {
         query::report_ipam(self.state.world())
     }
 
-    /// `tartan routes`.
+    /// Returns the rows of `tartan routes`.
     pub(crate) fn routes(&self) -> Vec<RouteRow> {
         let mut rows = query::report_routes(self.state.world(), |row| self.kernel.has(row));
         rows.extend(self.routing.report(self.kernel));
@@ -176,12 +175,12 @@ impl View<'_> {
         rows
     }
 
-    /// `tartan bgp peers`.
+    /// Returns the rows of `tartan bgp peers`.
     pub(crate) fn bgp_peers(&self) -> Vec<BgpPeerRow> {
         self.routing.report_peers(self.state.world())
     }
 
-    /// What a test of this node's passwords found, for all other nodes.
+    /// Returns the result of a password test, with one row for each other node.
     pub(crate) fn password_test(&self, found: &PasswordTrial) -> PasswordTest {
         let row = |peer: &tartan_model::Node| {
             let trial = found.peers.iter().find(|trial| trial.peer == peer.id);
@@ -202,39 +201,41 @@ impl View<'_> {
         PasswordTest { file: found.file.clone(), peers }
     }
 
-    /// Whether an ADD to a network could be served now.
+    /// Checks that a CNI ADD to a network could succeed now.
     pub(crate) fn admits(&self, network: &NetworkName) -> Result<(), Failure> {
         let refused = match query::admits(self.state.world(), network) {
             Ok(()) => return Ok(()),
             Err(refused) => refused,
         };
-        // The pods of a network that is not served are shut.
+        // If a network is missing or not served on this node, its existing pods are disconnected too.
         let is_unserved = matches!(refused, Refused::NoNetwork(_) | Refused::NotServed { .. });
         let mut pods = self.state.world().workloads.endpoints().map(|attached| &attached.endpoint.network);
-        let is_shut = self.state.world().local.in_sync() && is_unserved && pods.any(|other| other == network);
-        let code = if is_shut { FailureCode::Limited } else { FailureCode::TryAgain };
+        let is_disconnected =
+            self.state.world().local.in_sync() && is_unserved && pods.any(|other| other == network);
+        let code = if is_disconnected { FailureCode::Limited } else { FailureCode::TryAgain };
         Err(failure(code, refused.to_string()))
     }
 
-    /// Whether an object that the cluster has lost is still known.
+    /// Returns true if the store has lost its data, but this agent still has the object in memory.
     pub(crate) fn remembers(&self, object: &ObjectKey) -> bool {
         self.cluster.remembered().is_some() && query::has_object(self.state.world(), object)
     }
 
-    /// What is known of the nodes of this name or id.
-    pub(crate) fn known_nodes(&self, called: &str) -> KnownNodes {
+    /// Returns the nodes with this name or ID, and their address blocks.
+    pub(crate) fn known_nodes(&self, name_or_id: &str) -> KnownNodes {
         let world = self.state.world();
-        let is_called =
-            |node: &&tartan_model::Node| node.name.as_str() == called || node.id.to_string() == called;
-        let nodes = world.peers.all().filter(is_called);
+        let is_match = |node: &&tartan_model::Node| {
+            node.name.as_str() == name_or_id || node.id.to_string() == name_or_id
+        };
+        let nodes = world.peers.all().filter(is_match);
         let mut found: std::collections::BTreeMap<NodeId, KnownNode> =
             nodes.map(|node| (node.id, KnownNode { node: Some(node.clone()), blocks: Vec::new() })).collect();
-        if let Ok(id) = called.parse() {
+        if let Ok(id) = name_or_id.parse() {
             found.entry(id).or_default();
         }
         for (network, block, owner) in world.ipam.blocks() {
             if let Some(known) = found.get_mut(owner) {
-                known.blocks.push(LeftBlock { network: network.clone(), block: *block });
+                known.blocks.push(ReleasedBlock { network: network.clone(), block: *block });
             }
         }
         found.retain(|_, known| known.node.is_some() || !known.blocks.is_empty());
@@ -242,7 +243,7 @@ impl View<'_> {
         KnownNodes { nodes: found, lost }
     }
 
-    /// Whether all rows of a scope are in the kernel.
+    /// Returns true if the kernel has all objects that `scope` needs and, for a pod's interface, no repair has failed.
     fn is_in_sync(&self, scope: &Scope) -> bool {
         let has_failed = matches!(scope, Scope::Endpoint(key) if self.pods.failure(key).is_some());
         !has_failed && self.kernel.out_of_sync(scope).is_empty()

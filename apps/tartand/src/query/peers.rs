@@ -21,15 +21,15 @@ pub(super) struct Peers<'a> {
 }
 
 impl Peers<'_> {
-    /// Returns true if a peer answers probes although no route to it was learned. Probes go to only one block per family, so they
-    /// say nothing about a block whose route is missing while others have one.
+    /// Returns true if a peer answers probes, so that it is reachable even without a learned route. Probes test only
+    /// one block per family, so this returns false if only some of the peer's blocks have a learned route.
     pub(super) fn is_reached_by_default_route(self, node: &NodeId) -> bool {
         let View { state, routing, prober, .. } = self.view;
         !routing.reaches_partly(state.world(), node)
             && matches!(prober.engine().health(node), Health::Works | Health::LargeLost)
     }
 
-    /// Returns true if packets reach a peer's pods: by learned routes, or by the default route through routers that know them.
+    /// Returns true if packets can reach a peer's pods, through learned routes or through the default route.
     pub(super) fn has_route_to(self, node: &NodeId) -> bool {
         self.is_reached_by_default_route(node) || self.view.routing.reaches(self.view.state.world(), node)
     }
@@ -40,7 +40,7 @@ impl Peers<'_> {
             .then_some("no BGP route to its pods has been learned; for details, run: tartan bgp peers")
     }
 
-    /// Returns a message if another program's route takes the packets to a node's pods.
+    /// Returns a message if another program's route diverts the packets to a node's pods.
     pub(super) fn other_route(self, node: &NodeId) -> Option<&'static str> {
         self.view.kernel.other_routes().peers.contains(node).then_some(
             "another program's route or rule on this node diverts traffic to the peer's pods; see the warning in \
@@ -48,10 +48,10 @@ impl Peers<'_> {
         )
     }
 
-    /// Returns why a node does not answer, if more is known than probes show.
+    /// Returns why a node does not answer probes, if routes, devices or keys explain it.
     pub(super) fn cause_of_silence(self, node: &NodeId) -> Option<String> {
         let View { state, prober, tunnel, .. } = self.view;
-        // A node that does not answer handshakes either may simply be down.
+        // Do not blame missing keys if the node does not answer handshakes either: it may simply be down.
         let is_refused = || tunnel.failure_with(node) != Some(Failure::NoAnswer);
         let no_keys = || query::missing_keys(state.world(), node).filter(|_| is_refused());
         let works_in = |family: &Family| {
@@ -127,7 +127,7 @@ impl Peers<'_> {
         out.extend(missing_sessions.iter().map(|(_, condition)| Report::of(condition)));
     }
 
-    /// Reports why no path leads to a peer in some address family. Each reason appears once.
+    /// Reports why there is no path to a peer in some address family. Each reason appears once.
     fn rejected_paths(self, peer: &NodeId) -> Option<Report> {
         let conditions = self.view.state.conditions_of(&Scope::Peer(*peer));
         let describe = |condition: &Condition| match condition {
@@ -141,15 +141,15 @@ impl Peers<'_> {
         )
     }
 
-    /// Returns true if [`Peers::isolation`] depends on which agents run. That query is expensive for the store, so it is
-    /// made only while something is wrong.
+    /// Returns true if [`Peers::isolation`] depends on which agents are running. Fetching that list is expensive for
+    /// the store, so it is done only while something is wrong.
     pub(super) fn needs_members(self) -> bool {
         let View { state, prober, now, .. } = self.view;
         state.world().peers.iter().any(|peer| self.has_no_path(peer))
             || (prober.engine().is_alone(prober.moment(*now)) && prober.engine().down().next().is_some())
     }
 
-    /// Reports that this node reaches no other node, although their agents run. Peers whose agent is down do not count.
+    /// Reports that this node cannot reach any other node whose agent is running.
     pub(super) fn isolation(self, members: Option<&Members>) -> Option<Report> {
         let View { state, prober, now, .. } = self.view;
         let is_alive = |peer: &NodeId| members.is_some_and(|members| members.is_alive(peer));
@@ -193,7 +193,7 @@ impl Peers<'_> {
             && !self.view.state.conditions_of(&Scope::Peer(peer.id)).is_empty()
     }
 
-    /// Returns the address families in which the path to a peer is faulty, each as the range of all its addresses.
+    /// Returns `0.0.0.0/0` or `::/0` for each address family in which the path to a peer is faulty.
     fn families(self, peer: &NodeId, is_faulty: impl Fn(Health) -> bool) -> Vec<Cidr> {
         let faulty = self.view.prober.engine().report(peer).filter(|target| is_faulty(target.health));
         faulty.map(|target| Cidr::everything(target.family)).collect()

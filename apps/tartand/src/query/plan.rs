@@ -1,4 +1,4 @@
-//! `tartan plan`: what would be changed in the kernel, as if objects were applied.
+//! `tartan plan`: shows how the kernel would change if objects were applied.
 
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::{ConditionRow, Plan};
@@ -10,47 +10,47 @@ use crate::cluster::Members;
 use crate::query::{ClusterHealth, NetworkProposal, View};
 use crate::reply::failure;
 
-/// The changes of the kernel that are not rows, and therefore not steps of a plan.
+/// A note about the fast path's changes to the kernel. They bypass the reconciler, so the plan has no steps for them.
 const FAST_PATH_EFFECTS: &str = "the fast path also adds the qdisc clsact to each node's uplink, until Tartan is uninstalled; \
                                  cached packets bypass other programs' counters and rate limits";
 
-/// The cluster as it would be after a change, and what the change does to traffic.
-pub(crate) struct Assumption {
+/// The state of the cluster after a proposed change, and the change's effects on traffic.
+pub(crate) struct Prediction {
     pub(crate) after: Box<World>,
-    /// Why `tartan apply` would refuse the change.
+    /// The reason why `tartan apply` would reject the change.
     pub(crate) refusal: Option<String>,
-    /// The settings that change, in words.
+    /// Descriptions of the settings that change.
     pub(crate) changes: Vec<String>,
-    /// The outages that are known without a test.
+    /// The outages that can be predicted without sending test packets.
     pub(crate) outages: Vec<ConditionRow>,
     pub(crate) requirements: Vec<PathRequirement>,
     pub(crate) new_pools: Vec<Cidr>,
 }
 
 impl View<'_> {
-    /// Returns the steps in the kernel if these objects were applied, and what could not be done.
+    /// Returns the kernel changes that applying these objects would cause, with notes on what could not be done.
     ///
     /// # Errors
     /// Fails if a ClusterNetwork is invalid.
     pub fn plan(&self, objects: &[Object]) -> Result<Plan, Failure> {
-        Ok(self.steps_to(&self.assume(objects, None)?.after))
+        Ok(self.steps_to(&self.predict(objects, None)?.after))
     }
 
-    /// Returns the cluster as it would be with these objects.
-    pub(crate) fn assume(
+    /// Applies these objects to a copy of the cluster's state, and returns the copy with the predicted effects.
+    pub(crate) fn predict(
         &self,
         objects: &[Object],
         members: Option<&Members>,
-    ) -> Result<Assumption, Failure> {
+    ) -> Result<Prediction, Failure> {
         let mut world = self.state.world().clone();
         for mut object in objects.iter().cloned() {
             if let Object::ClusterNetwork(network) = &mut object {
                 network.size_blocks(world.networks.get(&network.metadata.name));
-                // What is kept beside the stored network is part of this object.
+                // Clear the network's separately stored settings, because the new object replaces them too.
                 let _ = world.apply(Update::Transport(network.metadata.name.clone(), None));
             }
             let update = Update::from_object(object);
-            // Cannot be refused: only an attachment can.
+            // `World::apply` does not reject updates of objects.
             let _ = world.apply(update.map_err(|error| failure(FailureCode::Invalid, error.to_string()))?);
         }
         world.finish_batch();
@@ -61,7 +61,7 @@ impl View<'_> {
             facts: &|node| health.facts(node),
             sleeve_port: self.installation.sleeve_port(),
         };
-        Ok(Assumption {
+        Ok(Prediction {
             refusal: NetworkProposal::new(objects)?.conflict(self),
             changes: change.settings(),
             outages: change.outages(),
@@ -71,7 +71,7 @@ impl View<'_> {
         })
     }
 
-    /// Returns the steps that lead from this node's kernel to what a World needs.
+    /// Returns the steps that would bring this node's kernel to the desired state of `world`.
     pub(crate) fn steps_to(&self, world: &World) -> Plan {
         let (mut rows, mut notes) = query::desired_state(world);
         let (learned, obstacles) = self.routing.planned(world);
@@ -80,8 +80,8 @@ impl View<'_> {
         if query::fast_path(self.state.world()).is_err() && query::fast_path(world).is_ok() {
             notes.push(FAST_PATH_EFFECTS.into());
         }
-        // Keys change with the peers' consent only.
-        rows.extend(self.tunnel.planned());
+        // Keep the current IPsec keys: they change only through a handshake with the peer.
+        rows.extend(self.tunnel.desired_rows());
         let steps = self.kernel.plan(&rows).iter().map(ToString::to_string).collect();
         Plan { steps, notes, ..Plan::default() }
     }

@@ -1,4 +1,4 @@
-//! Checks whether networks and pools fit the cluster, before they are written.
+//! Checks networks and pools for conflicts with the cluster before they are written.
 
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_decide::query;
@@ -17,7 +17,7 @@ pub(crate) struct NetworkProposal {
 }
 
 impl NetworkProposal {
-    /// Fails if a network is invalid by itself.
+    /// Collects the networks and pools among `objects`. Fails if a network is invalid.
     pub(crate) fn new(objects: &[Object]) -> Result<NetworkProposal, Failure> {
         let mut proposal = NetworkProposal::default();
         for object in objects {
@@ -38,7 +38,7 @@ impl NetworkProposal {
         self.networks.is_empty() && self.pools.is_empty()
     }
 
-    /// Returns why the objects do not fit the nodes or the other networks.
+    /// Describes a conflict between the proposal and the cluster's nodes or other networks, if there is one.
     pub(crate) fn conflict(&self, view: &View<'_>) -> Option<String> {
         let (network, conflict) = query::conflicts(view.state.world(), &self.networks, &self.pools)?;
         Some(format!("ClusterNetwork {network}: {conflict}"))

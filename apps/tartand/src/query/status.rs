@@ -1,4 +1,4 @@
-//! `tartan status`, and what metrics tell of the node as a whole.
+//! Builds the output of `tartan status`.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use crate::monitor::Report;
 use crate::query::{ClusterHealth, View};
 
 impl View<'_> {
-    /// `tartan status`; without `members` the cluster's state cannot be reached.
+    /// Returns this node's status. `members` is `None` if the store is unreachable.
     pub fn status(&self, members: Option<&Members>) -> Status {
         let mut all = self.collect(self.reachability(), members, Severity::Warning);
         ClusterHealth::new(self, members).conditions(&mut all);
@@ -28,7 +28,7 @@ impl View<'_> {
         let conditions = all.iter().map(Report::row).collect();
         let (reasons, mut warnings): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|it| it.severity.is_unhealthy());
-        // People need not read a cause twice.
+        // Omit warnings whose text is already part of a reason.
         warnings.retain(|warning| !reasons.iter().any(|reason| reason.message.ends_with(&warning.message)));
         let messages = |reports: Vec<Report>| reports.into_iter().map(|report| report.message).collect();
         Status {
@@ -62,7 +62,7 @@ impl View<'_> {
         }
     }
 
-    /// Whether the cluster's state can be reached, by what is known and by whether it answered just now.
+    /// Returns true if the store is connected. `answers` is true if it has just answered a request.
     pub(crate) fn is_connected(&self, answers: bool) -> bool {
         self.cluster.connection().is_ok() && answers
     }
@@ -78,19 +78,19 @@ impl View<'_> {
     fn count_peers(&self, members: Option<&Members>) -> PeerCount {
         let world = self.state.world();
         let is_alive = |peer: &NodeId| members.is_some_and(|members| members.is_alive(peer));
-        let lives = |peer: &&Node| match self.prober.engine().health(&peer.id) {
+        let is_up = |peer: &&Node| match self.prober.engine().health(&peer.id) {
             Health::Works | Health::LargeLost => true,
             Health::Unknown => is_alive(&peer.id) && query::missing_keys(world, &peer.id).is_none(),
             Health::OneWay | Health::Dead => false,
         };
         let peers = || world.peers.iter();
         PeerCount {
-            up: peers().filter(lives).filter(|peer| self.is_reached(&peer.id)).count(),
+            up: peers().filter(is_up).filter(|peer| self.is_reached(&peer.id)).count(),
             total: peers().count(),
         }
     }
 
-    /// Whether a path leads to a peer's pods, and all of it is in the kernel.
+    /// Returns true if there is a path to a peer's pods, and the kernel has all objects needed for that path.
     fn is_reached(&self, id: &NodeId) -> bool {
         let scope = Scope::Peer(*id);
         let is_known = self.prober.has_path(id) && self.reachability().has_route_to(id);

@@ -1,4 +1,4 @@
-//! The BGP speaker of this node: started when a network needs it, with the peers and prefixes that the cluster's state calls for.
+//! This node's BGP speaker. It starts when a network needs BGP. Its peers and prefixes come from the cluster's state.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem;
@@ -13,57 +13,57 @@ use tartan_model::{Cidr, NodeName};
 use tartan_rib::{Rib, Source, Update};
 use tracing::{info, warn};
 
-use crate::routing::links::{Link, Place, Running, Table, adapt, position_of, source};
+use crate::routing::links::{Link, Running, ServerSettings, Table, position_of, reuse_servers, source};
 use crate::routing::next_hops::Resolver;
 use crate::routing::passwords::Passwords;
 use crate::routing::paths::{LinkPaths, MAX_PATHS, PathsQuery};
 use crate::routing::{RouteSink, ServerEvent};
 use crate::state::time_of;
 
-/// How long until servers are started again that could not be.
+/// Delay before a BGP server that failed to start is tried again.
 const RETRY: Duration = Duration::from_secs(5);
-/// How long routers have to send packets to other nodes before this one withdraws its routes. FRR gathers changes for a second
-/// before it passes them on.
+/// Time that routers get to move traffic to other nodes before a leaving node withdraws its routes. FRR batches changes
+/// for one second before it passes them on.
 const DRAIN_TIME: Duration = Duration::from_secs(3);
 
-/// The speaker, while there is one.
+/// Manages the BGP servers, one for each link on which this node speaks BGP.
 pub(super) struct BgpSpeaker {
     sink: RouteSink,
-    /// The uplink comes first. Empty if this node does not speak BGP.
+    /// The links with a BGP server, the uplink first. Empty if this node does not speak BGP.
     links: Vec<Link<Running>>,
     /// The number of the server that was started last.
     last_number: u64,
-    /// The unreachable next hops that the servers know, and `last_number` when they were sent.
+    /// The value of `last_number` when the unreachable next hops were last sent to the servers, and those next hops.
     unreachable: (u64, BTreeSet<IpAddr>),
-    /// The peers whose routes are taken.
+    /// The peers whose routes are accepted.
     peers: BTreeMap<IpAddr, BgpPeer>,
     passwords: Passwords,
     failure: Option<String>,
-    /// Something was decided anew that it depends on.
+    /// True if this node's or a peer's desired state was recomputed since the last update.
     is_dirty: bool,
-    /// This node was on its way out of the cluster at the last update.
+    /// True if this node was leaving the cluster at the last update.
     is_leaving: bool,
-    /// When it withdraws its routes. None if it has, or does not leave.
+    /// The time at which a leaving node withdraws its routes. `None` if it has already done so, or is not leaving.
     withdraws_at: Option<Instant>,
     retry_at: Option<Instant>,
 }
 
-/// What an update of the speaker means for the routing table.
+/// The effects of a speaker update on the routing table.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Changes {
-    /// The peers that another server speaks with now. It has to learn their routes again.
+    /// The peers that have moved to another server, which must learn their routes again.
     pub(super) restarted: BTreeSet<Source>,
-    /// What follows for the table, then.
+    /// The updates to apply to the routing table.
     pub(super) updates: Vec<Update>,
 }
 
-/// The peers of the speaker at one moment.
+/// A snapshot of the speaker's peers.
 pub(crate) struct PeerReports {
-    /// The peers, also those without a session because their password is not known.
+    /// All peers, including those that have no session because their password is unknown.
     pub(crate) peers: Vec<PeerReport>,
-    /// The established sessions, each with its beginning.
+    /// The start time of each established session.
     pub(crate) sessions: BTreeMap<IpAddr, Instant>,
-    /// The state of BFD with the peers that it watches.
+    /// The BFD state of each peer that BFD monitors.
     pub(crate) bfd: BTreeMap<IpAddr, bfd::State>,
 }
 
@@ -84,12 +84,13 @@ impl BgpSpeaker {
         }
     }
 
-    /// A network's own scope is decided anew with each pod, and tells nothing that these do not.
+    /// Requests an update if `scope`, the recomputed part of the desired state, is this node or a peer. Networks are
+    /// ignored: they are recomputed for each pod, and add nothing that the speaker needs.
     pub(super) fn note(&mut self, scope: &Scope) {
         self.is_dirty |= matches!(scope, Scope::Node | Scope::Peer(_));
     }
 
-    /// Whether [`BgpSpeaker::update`] has something to do.
+    /// Returns true if [`BgpSpeaker::update`] has work to do.
     pub(super) fn is_due(&self, is_leaving: bool, now: Instant) -> bool {
         self.is_dirty || self.is_leaving != is_leaving || self.deadline().is_some_and(|at| at <= now)
     }
@@ -98,11 +99,11 @@ impl BgpSpeaker {
         if self.is_leaving {
             return self.withdraws_at;
         }
-        // Without a speaker nobody reads passwords.
+        // A retry also rereads the password files, so their own deadline is not needed then.
         self.retry_at.or(self.passwords.deadline())
     }
 
-    /// Whether a node that leaves has withdrawn its routes, or cannot do so in time.
+    /// Returns false while a leaving node is still waiting for routers to move traffic away from it.
     pub(super) fn has_withdrawn(&self, now: Instant) -> bool {
         self.withdraws_at.is_none_or(|at| at <= now)
     }
@@ -111,20 +112,23 @@ impl BgpSpeaker {
         self.failure.as_deref()
     }
 
-    /// Whether there is to be a speaker, also if it could not be started yet.
+    /// Returns true if this node should speak BGP, even if its servers could not be started yet.
     pub(super) fn is_wanted(&self) -> bool {
         !self.links.is_empty()
     }
 
-    /// Whether the speaker knows all that peers announce, on each link.
+    /// Returns true if the servers on all links have received their peers' initial routes.
     pub(super) fn is_settled(&self) -> bool {
         let is_settled = |link: &Link<Running>| link.running.as_ref().is_some_and(|server| server.is_settled);
         self.is_wanted() && self.links.iter().all(is_settled)
     }
 
-    /// Starts, changes or ends the servers as the cluster's state calls for it, and returns what follows for the routing table. A
-    /// node that leaves has routers avoid it if they can, and then withdraws its routes. It keeps those that it has learned, as
-    /// packets of others may still pass it: by a route reflector that names itself as the next hop.
+    /// Starts, reconfigures or stops the servers to match the cluster's state. Returns the effects on the routing
+    /// table.
+    ///
+    /// A leaving node first asks routers to avoid it, if they have another path, and then withdraws its routes. It
+    /// keeps its learned routes, because it may still forward other nodes' packets, for example as a route reflector
+    /// that sets itself as the next hop.
     pub(super) fn update(
         &mut self,
         world: &World,
@@ -138,7 +142,7 @@ impl BgpSpeaker {
         (self.is_dirty, self.is_leaving) = (false, is_leaving);
         self.withdraws_at = self.withdraws_at.filter(|at| is_leaving && now < *at);
         let is_gone = is_leaving && self.withdraws_at.is_none();
-        let places = if is_gone { Vec::new() } else { Place::all(world) };
+        let places = if is_gone { Vec::new() } else { ServerSettings::all(world) };
         let before: Vec<(IpAddr, Option<u64>)> =
             self.peers.keys().map(|peer| (*peer, self.server_of(*peer))).collect();
         if places.is_empty() {
@@ -148,7 +152,7 @@ impl BgpSpeaker {
         if is_gone {
             return Changes::default();
         }
-        self.links = adapt(mem::take(&mut self.links), places);
+        self.links = reuse_servers(mem::take(&mut self.links), places);
         self.start(is_restarted, now);
         let peers = if self.is_wanted() { query::bgp_peers(world) } else { BTreeMap::new() };
         self.set_peers(&peers, world, now);
@@ -186,7 +190,7 @@ impl BgpSpeaker {
         self.failure = failure;
     }
 
-    /// Tells the servers their peers and prefixes.
+    /// Sends each server its peers, and the prefixes to announce.
     fn set_peers(&mut self, peers: &BTreeMap<IpAddr, BgpPeer>, world: &World, now: Instant) {
         self.passwords.read(peers.values(), now);
         let mut own = query::bgp_prefixes(world);
@@ -197,7 +201,7 @@ impl BgpSpeaker {
         let mut desired: Vec<Desired> =
             self.links.iter().map(|_| Desired { own: own.clone(), ..Desired::default() }).collect();
         for (address, peer) in peers {
-            // Who is not spoken with, as its password is not known, is not watched, either.
+            // A peer whose password is unknown gets neither a BGP session nor a BFD session.
             let config = self.passwords.config(peer);
             if let Some((config, desired)) = config.zip(desired.get_mut(position_of(&self.links, *address))) {
                 desired.peers.insert(*address, config);
@@ -211,13 +215,13 @@ impl BgpSpeaker {
         }
     }
 
-    /// The number of the server that speaks with a peer.
+    /// Returns the number of the server that is responsible for a peer.
     fn server_of(&self, peer: IpAddr) -> Option<u64> {
         Some(self.links.get(position_of(&self.links, peer))?.running.as_ref()?.number)
     }
 
-    /// Takes in what the server with this number reports, and returns what follows for the routing table: nothing for peers that
-    /// another server speaks with by now.
+    /// Handles an event from the server with this number, and returns the updates for the routing table. Drops updates
+    /// for peers that have since moved to another server.
     pub(super) fn handle(&mut self, number: u64, event: ServerEvent) -> Vec<Update> {
         match event {
             ServerEvent::Updates(mut updates) => {
@@ -234,12 +238,12 @@ impl BgpSpeaker {
         }
     }
 
-    /// What follows for the routing table if the speaker has these peers from now on, and forgets the routes of some.
+    /// Returns the routing table updates for changing to `peers`. Drops the routes of removed and `restarted` peers.
     fn changes(&self, peers: &BTreeMap<IpAddr, BgpPeer>, restarted: &BTreeSet<Source>) -> Vec<Update> {
         let is_restarted = |address: &IpAddr| restarted.contains(&source(*address));
         let gone = self.peers.keys().filter(|address| !peers.contains_key(*address) || is_restarted(address));
         let closed = gone.map(|address| Update::Close(source(*address)));
-        // Whether BFD watches a peer does not matter to its routes.
+        // A change of a peer's BFD setting does not affect its routes, so it is not compared.
         let changed = peers.iter().filter(|(address, peer)| {
             let old = self.peers.get(*address).filter(|_| !is_restarted(address));
             old.is_none_or(|old| {
@@ -249,7 +253,7 @@ impl BgpSpeaker {
         closed.chain(changed.map(|(address, peer)| open(*address, peer))).collect()
     }
 
-    /// What would follow for this routing table if the speaker had these peers, and they went on to announce the same.
+    /// Returns the updates that `rib` would get if the speaker had `peers`, and they kept announcing the same routes.
     pub(super) fn planned(&self, peers: &BTreeMap<IpAddr, BgpPeer>, rib: &Rib) -> Vec<Update> {
         let mut updates = self.changes(peers, &BTreeSet::new());
         for (position, Link { place, running }) in self.links.iter().enumerate() {
@@ -260,13 +264,14 @@ impl BgpSpeaker {
             for (prefix, route) in server.plan(settings) {
                 let sources = rib.route(&prefix).into_iter().flat_map(|best| &best.sources);
                 let used = sources.map(|source| source.peer).filter(is_here).collect();
-                updates.extend(Table::new(place, HashMap::from([(prefix, used)])).take(prefix, &route));
+                updates
+                    .extend(Table::new(place, HashMap::from([(prefix, used)])).updates_for(prefix, &route));
             }
         }
         updates
     }
 
-    /// `tartan bgp peers`; `accepted` tells how many routes of each peer are used.
+    /// Returns the rows of `tartan bgp peers`. `accepted` has the number of routes in use from each peer.
     pub(super) fn report(&self, world: &World, accepted: &HashMap<Source, usize>) -> Vec<BgpPeerRow> {
         let Some(PeerReports { peers, sessions, bfd }) = self.peer_reports() else { return Vec::new() };
         let names = names(world);
@@ -283,7 +288,7 @@ impl BgpSpeaker {
             since: sessions.get(&peer.address).map(|begin| time_of(*begin)),
             router_id: peer.router_id,
             last_error: match peer.state {
-                // The session ended for one reason, and may not come back for another.
+                // The last error explains why the session ended, but the reason why it stays down may be different.
                 State::Connect | State::Active => {
                     peer.last_error.map(|error| format!("{error}; no connection on TCP port 179 yet"))
                 }
@@ -293,14 +298,14 @@ impl BgpSpeaker {
         peers.into_iter().map(row).collect()
     }
 
-    /// The servers that run, each with its place.
-    fn running(&self) -> impl Iterator<Item = (&Place, &Running)> {
+    /// Returns the running servers, each with its settings.
+    fn running(&self) -> impl Iterator<Item = (&ServerSettings, &Running)> {
         self.links.iter().filter_map(|link| Some((&link.place, link.running.as_ref()?)))
     }
 
-    /// Tells the servers to which next hops this node has no route, unless they know that already.
+    /// Sends the servers the next hops to which this node has no route, unless they already have this set.
     pub(super) fn set_unreachable(&mut self, next_hops: BTreeSet<IpAddr>) {
-        // A server that has started since knows none.
+        // Compare `last_number` too, because a newly started server has not received the set.
         let known = (self.last_number, next_hops);
         if known != self.unreachable {
             self.running().for_each(|(_, running)| running.server.set_unreachable(known.1.clone()));
@@ -308,7 +313,7 @@ impl BgpSpeaker {
         }
     }
 
-    /// The peers as they are now; None if no server runs.
+    /// Returns the current state of all peers, or `None` if no server is running.
     pub(super) fn peer_reports(&self) -> Option<PeerReports> {
         self.running().next()?;
         let (mut peers, mut sessions, mut bfd) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
@@ -322,7 +327,7 @@ impl BgpSpeaker {
         Some(PeerReports { peers, sessions, bfd })
     }
 
-    /// The peers that the speaker is not told of, as their passwords are not known.
+    /// Returns reports for the peers that no server has, because their passwords are unknown.
     fn without_password(&self) -> impl Iterator<Item = PeerReport> {
         let peers = self.peers.iter().filter(|(_, peer)| self.passwords.is_missing(peer));
         peers.map(|(address, peer)| PeerReport {
@@ -338,22 +343,22 @@ impl BgpSpeaker {
         })
     }
 
-    /// Whether a peer's password is not known.
+    /// Returns true if a peer needs a password that is unknown.
     pub(super) fn lacks_password(&self, peer: &IpAddr) -> bool {
         self.peers.get(peer).is_some_and(|peer| self.passwords.is_missing(peer))
     }
 
-    /// Says why a peer could not be spoken with from now on, as its password cannot be read.
-    pub(super) fn obstacle(&self, peer: &BgpPeer) -> Option<String> {
-        self.passwords.obstacle(peer)
+    /// Returns the error that would prevent a session with `peer`, if its password cannot be read.
+    pub(super) fn password_error(&self, peer: &BgpPeer) -> Option<String> {
+        self.passwords.read_error(peer)
     }
 
-    /// Why passwords of peers could not be read.
+    /// Returns the errors from reading the peers' password files.
     pub(super) fn password_failures(&self) -> impl Iterator<Item = &str> {
         self.passwords.failures()
     }
 
-    /// Asks the speaker for the paths to all prefixes, or to those within a range; None if no server runs.
+    /// Requests the paths to all prefixes, or to those within `range`. Returns `None` if no server is running.
     pub(super) fn ask_paths(
         &self,
         world: &World,
@@ -376,7 +381,7 @@ impl BgpSpeaker {
     }
 }
 
-/// The names of the other nodes, by their addresses.
+/// Returns the names of the other nodes, by address.
 fn names(world: &World) -> HashMap<IpAddr, &NodeName> {
     let mut names = HashMap::new();
     for node in world.peers.iter() {
@@ -389,7 +394,7 @@ fn open(address: IpAddr, peer: &BgpPeer) -> Update {
     Update::Open(source(address), peer.bounds.clone())
 }
 
-/// The peer that an update is about.
+/// Returns the address of the peer that an update belongs to.
 fn peer_of(update: &Update) -> IpAddr {
     match update {
         Update::Open(source, _)
@@ -415,7 +420,6 @@ mod tests {
         BgpPeer { config: PeerConfig::new(asn, 10), password: None, bounds, bfd: None }
     }
 
-    /// A speaker with these peers.
     fn speaker(peers: &[IpAddr]) -> BgpSpeaker {
         let mut speaker = BgpSpeaker::new(Arc::new(|_: RouteEvent| true));
         speaker.peers = peers.iter().map(|address| (*address, bgp_peer(65000))).collect();
@@ -423,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn routes_of_a_peer_go_with_it() {
+    fn removing_a_peer_removes_its_routes() {
         let [gone, same, changed] = [1, 2, 3].map(|last| IpAddr::from([192, 0, 2, last]));
         let speaker = speaker(&[gone, same, changed]);
         let peers = BTreeMap::from([(same, bgp_peer(65000)), (changed, bgp_peer(65001))]);
@@ -434,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_leaves_keeps_what_it_has_learned() {
+    fn a_leaving_node_keeps_its_learned_routes() {
         let world = World::new(NodeId::from_bytes([1; 16]), "n1".parse().unwrap());
         let (peer, now) = (IpAddr::from([192, 0, 2, 1]), Instant::now());
         let mut speaker = speaker(&[peer]);
@@ -444,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_leaves_gives_routers_time_unless_it_stays() {
+    fn a_leaving_node_drains_before_withdrawing_unless_the_leave_is_cancelled() {
         let world = World::new(NodeId::from_bytes([1; 16]), "n1".parse().unwrap());
         let now = Instant::now();
         let leaving = || BgpSpeaker {
@@ -465,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_has_ended_has_no_say() {
+    fn updates_from_a_stopped_server_are_ignored() {
         let peer = IpAddr::from([192, 0, 2, 1]);
         let withdrawn = Update::Withdraw(source(peer), "10.1.0.0/24".parse().unwrap());
         assert!(speaker(&[peer]).handle(1, ServerEvent::Updates(vec![withdrawn])).is_empty());

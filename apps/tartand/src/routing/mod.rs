@@ -1,4 +1,4 @@
-//! Routes that routing protocols learn, and their way into the kernel.
+//! Collects the routes that routing protocols learn, and installs them in the kernel.
 
 mod bgp;
 mod links;
@@ -27,46 +27,44 @@ use bgp::{BgpSpeaker, Changes, PeerReports};
 use next_hops::Resolver;
 use paths::PathsQuery;
 
-/// What routing protocols report.
+/// An event from a routing protocol.
 pub enum RouteEvent {
-    /// Routes changed.
     Updates(Vec<Update>),
-    /// The BGP server with this number reports something.
+    /// An event from the BGP server with this number.
     Bgp(u64, ServerEvent),
 }
 
-/// What a BGP server reports. It speaks with the peers on one link.
+/// An event from a BGP server, which handles the peers on one link.
 pub enum ServerEvent {
-    /// Routes changed.
     Updates(Vec<Update>),
-    /// It knows all that its peers announce, or they do not answer.
+    /// The server has received the initial routes of all its peers, except those that do not answer.
     Settled,
 }
 
-/// Where routing protocols report; returns false if nobody listens any more.
+/// The callback through which routing protocols send events. It returns false if the event loop has ended.
 pub type RouteSink = Arc<dyn Fn(RouteEvent) -> bool + Send + Sync>;
 
-/// The routing table of this node, and what fills it.
+/// This node's routing table for learned routes, and the protocols that fill it.
 pub(crate) struct Routing {
     rib: Rib,
-    /// Routes that an earlier agent or speaker has learned. They stay until they are learned again, or protocols have told all that
-    /// they know.
+    /// Routes that a previous agent or BGP server learned. They are kept until they are learned again, or until the
+    /// protocols have received all initial routes.
     kept: BTreeMap<Cidr, Route>,
-    /// Prefixes of which the kernel has to be told again.
+    /// The prefixes whose kernel routes must be updated.
     changed: Vec<Cidr>,
     facts: LearnedRouteContext,
     resolver: Resolver,
     speaker: BgpSpeaker,
-    /// What an earlier agent has left in the kernel is known.
+    /// True once the previous agent's routes have been read from the kernel.
     is_restored: bool,
-    /// Routing protocols can run: everything is known that they depend on.
+    /// True once all state that the routing protocols depend on is known.
     is_ready: bool,
-    /// That were routes of ours: this node has gone on forwarding.
+    /// True if the kernel still had Tartan's routes at startup, so this node kept forwarding during the restart.
     was_forwarding: bool,
 }
 
 impl Routing {
-    /// An empty table; protocols report to `sink`.
+    /// Creates an empty routing table. Protocols send their events to `sink`.
     pub(crate) fn new(sink: RouteSink) -> Routing {
         Routing {
             rib: Rib::default(),
@@ -81,7 +79,7 @@ impl Routing {
         }
     }
 
-    /// Takes over the routes that an earlier agent has left in the kernel, before anything is removed there.
+    /// Adopts the learned routes that a previous agent left in the kernel, before the reconciler can remove them.
     fn restore(&mut self, kernel: &KernelView) {
         let routes = kernel.observed().rows.iter().filter_map(|row| match row {
             Row::Route(route) if is_learned(route) => Some((route.dst, route.clone())),
@@ -93,7 +91,7 @@ impl Routing {
         self.is_restored = true;
     }
 
-    /// Takes in what routing protocols report.
+    /// Applies an event from a routing protocol.
     pub(crate) fn handle(&mut self, event: RouteEvent) {
         match event {
             RouteEvent::Updates(updates) => self.apply(updates),
@@ -112,23 +110,23 @@ impl Routing {
             match self.rib.apply(update) {
                 Ok(()) => {}
                 Err(refusal @ Refusal::LimitExceeded { .. }) => warn!("{refusal}"),
-                // A peer may announce any number of these.
+                // Log these at debug level only, because a peer can announce any number of rejected routes.
                 Err(refusal) => debug!("{refusal}"),
             }
         }
     }
 
-    /// What is left of before is gone.
+    /// Drops the routes from a previous agent or server that have not been learned again.
     fn forget_kept(&mut self) {
         self.changed.extend(mem::take(&mut self.kept).into_keys());
     }
 
-    /// Notes that something was decided anew which a protocol may depend on.
+    /// Notifies the protocols that a part of the desired state was recomputed.
     pub(crate) fn note(&mut self, scope: &Scope) {
         self.speaker.note(scope);
     }
 
-    /// Has the protocols do what the cluster's state calls for, and hands the kernel every route that changed.
+    /// Configures the protocols from the cluster's state, and passes every changed route to the kernel reconciler.
     pub(crate) fn set_desired<K: NodeKernel>(
         &mut self,
         world: &World,
@@ -139,7 +137,7 @@ impl Routing {
         if !self.is_restored && !kernel.view().is_stale() {
             self.restore(kernel.view());
         }
-        // Without an uplink the routes of before stay: it may come late.
+        // Without an uplink, keep the previous routes, because the uplink may appear later.
         self.is_ready = self.is_restored && world.local.in_sync() && world.local.uplink().is_some();
         if self.is_ready && self.speaker.is_due(is_leaving, now) {
             self.resolver.set_links(world);
@@ -151,7 +149,7 @@ impl Routing {
             self.apply(updates);
             match (was_wanted, self.speaker.is_wanted()) {
                 (false, true) => self.keep_direct(world),
-                // A link that is gone may have been the last one to be waited for.
+                // The last link whose initial routes were still pending may just have been removed.
                 (_, true) if self.speaker.is_settled() => self.forget_kept(),
                 (_, true) => {}
                 (_, false) if is_leaving => {}
@@ -175,7 +173,8 @@ impl Routing {
         }
     }
 
-    /// Finds the gateways for the changed routes. When all gateways are due to be looked up, adds the routes that this changes.
+    /// Resolves the gateways of the changed routes. If the periodic lookup is due, resolves all gateways again, and
+    /// adds the affected prefixes to `changed`.
     fn resolve_next_hops<K: NodeKernel>(
         &mut self,
         changed: &mut Vec<Cidr>,
@@ -200,7 +199,8 @@ impl Routing {
         }
     }
 
-    /// Until other nodes have told their routes, those count that follow from what they publish.
+    /// Adds provisional routes to other nodes' blocks, derived from the store's data. They are used until BGP has
+    /// learned the real routes.
     fn keep_direct(&mut self, world: &World) {
         for (prefix, route) in direct_routes(world, &self.facts) {
             self.kept.entry(prefix).or_insert(route);
@@ -225,20 +225,19 @@ impl Routing {
         self.kept.extend(routes);
     }
 
-    /// Whether a node that leaves has withdrawn its routes, and need not forward packets for others any more.
+    /// Returns true if a leaving node has withdrawn its routes, and no longer has to forward other nodes' packets.
     pub(crate) fn has_withdrawn(&self, now: Instant) -> bool {
         self.speaker.has_withdrawn(now)
     }
 
-    /// When a protocol has to be looked after.
+    /// Returns the time at which a protocol or the next hop lookup next needs the event loop to run.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        // While protocols cannot run, only an event changes that.
+        // Ignore the speaker's deadline while protocols cannot run, because only an event can make them ready.
         self.speaker.deadline().filter(|_| self.is_ready).into_iter().chain(self.resolver.deadline()).min()
     }
 
-    /// The routes that there would be if this were the cluster's state, as rows of the kernel, and why peers would not be spoken
-    /// with. Of each peer that stays it is assumed that it goes on to announce the same. Waits for the speaker, which applies the
-    /// filters.
+    /// Returns the kernel routes that would result from `world`, and the errors that would prevent sessions with peers.
+    /// Assumes that the remaining peers keep announcing the same routes. Blocks while the speaker applies the filters.
     pub(crate) fn planned(&self, world: &World) -> (Vec<Row>, BTreeSet<String>) {
         let (mut rib, mut facts, mut routes) = (self.rib.clone(), self.facts.clone(), self.kept.clone());
         let mut obstacles = BTreeSet::new();
@@ -249,13 +248,13 @@ impl Routing {
             facts = query::learned_route_context(world);
             let mut peers = query::bgp_peers(world);
             peers.retain(|_, peer| {
-                let obstacle = self.speaker.obstacle(peer);
-                let is_spoken_with = obstacle.is_none();
+                let obstacle = self.speaker.password_error(peer);
+                let is_usable = obstacle.is_none();
                 obstacles.extend(obstacle);
-                is_spoken_with
+                is_usable
             });
             for update in self.speaker.planned(&peers, &self.rib) {
-                // A source that exceeds its new limit loses its routes here, too.
+                // Ignore the error: a peer that exceeds its new prefix limit simply loses its routes in the plan.
                 let _ = rib.apply(update);
             }
             rib.take_changes();
@@ -271,7 +270,7 @@ impl Routing {
         (routes.into_values().map(Row::Route).collect(), obstacles)
     }
 
-    /// The routes as `tartan routes` shows them.
+    /// Returns the learned routes as rows of `tartan routes`.
     pub(crate) fn report(&self, kernel: &KernelView) -> impl Iterator<Item = RouteRow> {
         let used = self.rib.routes().filter(|(prefix, _)| !self.facts.bypasses_encryption(prefix));
         used.filter_map(|(prefix, best)| self.route(prefix, best)).map(|route| {
@@ -281,13 +280,13 @@ impl Routing {
     }
 
     fn report_learned(&self, route: &Route, is_installed: bool) -> RouteRow {
-        // Those of an earlier agent come from nobody that is known.
+        // A route that was adopted from a previous agent has no known source.
         let best = self.rib.route(&route.dst).into_iter();
         let sources = best.flat_map(|best| &best.sources).map(Source::to_string).collect();
         RouteRow { purpose: "learned".into(), sources, ..report_route(route, is_installed) }
     }
 
-    /// The route by which the kernel sends packets to an address, if it is a learned one.
+    /// Returns the route that the kernel uses for `address`, if it is a learned route.
     pub(crate) fn report_route_to(&self, address: IpAddr, kernel: &KernelView) -> Option<RouteRow> {
         let routes = kernel.observed().rows.iter().filter_map(|row| match row {
             Row::Route(route) if route.dst.contains(address) => Some(route),
@@ -297,7 +296,7 @@ impl Routing {
         is_learned(taken).then(|| self.report_learned(taken, true))
     }
 
-    /// `tartan bgp peers`.
+    /// Returns the rows of `tartan bgp peers`.
     pub(crate) fn report_peers(&self, world: &World) -> Vec<BgpPeerRow> {
         let mut accepted: HashMap<Source, usize> = HashMap::new();
         let used = self.rib.routes().filter(|(prefix, best)| self.next_hops(prefix, best).is_some());
@@ -307,37 +306,38 @@ impl Routing {
         self.speaker.report(world, &accepted)
     }
 
-    /// The BGP peers as the speaker reports them; None if this node speaks no BGP.
+    /// Returns the current state of the BGP peers, or `None` if this node does not speak BGP.
     pub(crate) fn peer_reports(&self) -> Option<PeerReports> {
         self.speaker.peer_reports()
     }
 
-    /// How many prefixes are reached by what routing protocols have learned.
+    /// Returns the number of prefixes that have a learned route.
     pub(crate) fn learned(&self) -> usize {
         self.rib.routes().count()
     }
 
-    /// Asks for the paths that BGP peers announce, of all prefixes or of those within a range; None if this node speaks no BGP.
+    /// Requests the paths that BGP peers announce, for all prefixes or for those within `range`. Returns `None` if this
+    /// node does not speak BGP.
     pub(crate) fn ask_paths(&self, world: &World, range: Option<Cidr>) -> Option<PathsQuery> {
         self.speaker.ask_paths(world, range, self.resolver.clone())
     }
 
-    /// Why this node does not speak BGP, if it should.
+    /// Returns the error that prevents a BGP server from starting, if there is one.
     pub(crate) fn failure(&self) -> Option<&str> {
         self.speaker.failure()
     }
 
-    /// Whether a BGP peer's password is not known.
+    /// Returns true if a BGP peer needs a password that is unknown.
     pub(crate) fn lacks_password(&self, peer: &IpAddr) -> bool {
         self.speaker.lacks_password(peer)
     }
 
-    /// Why passwords of BGP peers could not be read.
+    /// Returns the errors from reading the BGP peers' password files.
     pub(crate) fn password_failures(&self) -> impl Iterator<Item = &str> {
         self.speaker.password_failures()
     }
 
-    /// Whether routes lead to all blocks of a node that are told by BGP.
+    /// Returns true if there is a route to each of a node's blocks that are announced over BGP.
     pub(crate) fn reaches(&self, world: &World, node: &NodeId) -> bool {
         query::bgp_blocks_of(world, node).iter().all(|(block, _)| self.has_route(block))
     }
@@ -368,7 +368,7 @@ impl Routing {
     }
 }
 
-/// The routes to the blocks of other nodes that follow from what these publish.
+/// Returns the routes to other nodes' blocks that can be derived from the store's data, without BGP.
 fn direct_routes(world: &World, facts: &LearnedRouteContext) -> Vec<(Cidr, Route)> {
     let blocks = world.peers.iter().flat_map(|peer| query::bgp_blocks_of(world, &peer.id));
     blocks.filter_map(|(prefix, next_hop)| Some((prefix, facts.route(prefix, next_hop?.into())))).collect()

@@ -34,7 +34,7 @@ impl Monitored for Routing {
             return;
         }
         let peers = self.report_peers(world);
-        // Peers without their password have a condition of their own.
+        // Peers whose password is unknown are reported in a separate condition.
         let is_down = |peer: &&BgpPeerRow| peer.state != "Established" && !self.lacks_password(&peer.address);
         out.extend(sessions_down(&peers.iter().filter(is_down).collect::<Vec<_>>()));
         out.add_each(
@@ -81,7 +81,8 @@ fn sessions_down(peers: &[&BgpPeerRow]) -> Option<Report> {
     Some(Report::new(Code::BgpSessionDown, message).counting(peers.len()))
 }
 
-/// Counts the sessions that any scrape has seen and that are gone now. A session is its peer and its start time.
+/// Returns the number of sessions that any scrape has seen and that have since ended. A session is identified by its
+/// peer and its start time.
 fn ended_sessions(established: &BTreeMap<IpAddr, Instant>, out: &mut Samples) -> u64 {
     let sessions = established.iter().map(|session| (format!("{session:?}"), 1)).collect();
     out.total("BGP sessions", Some(sessions)) - established.len() as u64
@@ -94,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_session_that_began_again_has_ended_once() {
+    fn a_restarted_session_counts_as_ended_once() {
         let (address, begin) = (|last: u8| IpAddr::from([192, 0, 2, last]), Instant::now());
         let later = begin + Duration::from_secs(1);
         let before = BTreeMap::from([(address(1), begin), (address(2), begin), (address(3), begin)]);

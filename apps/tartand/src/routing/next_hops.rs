@@ -1,4 +1,4 @@
-//! Resolves the next hops of multi-hop peers to gateways on this node's links, by the kernel's routes (RFC 4271, section 9.1.2.1).
+//! Resolves multi-hop peers' next hops to local gateways, using the kernel's routes (RFC 4271, section 9.1.2.1).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,7 +11,7 @@ use tartan_model::{Cidr, IfName};
 
 use crate::routing::links::is_on_link;
 
-/// The interval at which next hops are looked up again. The kernel does not report which lookups a changed route affects.
+/// Interval at which next hops are looked up again. The kernel does not report which lookups a route change affects.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The maximum number of unreachable next hops that are remembered.
@@ -80,7 +80,7 @@ impl Resolver {
         route_to: impl FnMut(IpAddr) -> Option<RouteMatch>,
         now: Instant,
     ) -> bool {
-        // The paths with these next hops have lost to others, and must win again when there is a route.
+        // Keep checking unreachable next hops, so that their paths are selected again once there is a route.
         wanted.extend(self.unreachable());
         let before = std::mem::take(&mut self.gateways);
         self.lookup_at = None;
@@ -93,7 +93,8 @@ impl Resolver {
         is_on_link(address, &self.subnets) || matches!(self.gateways.get(&address), Some(Some(_)))
     }
 
-    /// A multi-hop peer may name a next hop on another link than that of its session.
+    /// Returns `hop` with the link whose subnet contains its gateway. A multi-hop peer may announce a next hop on a
+    /// different link than its session uses.
     fn on_its_link(&self, hop: &NextHop) -> NextHop {
         let links = self.subnets.iter().zip(&self.links).filter(|(subnet, _)| subnet.contains(hop.gateway));
         let link = links.map(|(_, link)| link).min_by_key(|link| **link != hop.link);
@@ -101,7 +102,8 @@ impl Resolver {
             .map_or_else(|| hop.clone(), |link| NextHop::new(hop.gateway, link.clone()))
     }
 
-    /// Replaces remote next hops with their gateways, or leaves them out unless `uses_remote`. Returns `None` if none is left.
+    /// Replaces remote next hops with their gateways, or omits them unless `uses_remote`. Returns `None` if none is
+    /// left.
     pub(super) fn resolve(&self, next_hops: &NextHops, uses_remote: bool) -> Option<NextHops> {
         let resolve = |hop: &NextHop| match is_on_link(hop.gateway, &self.subnets) {
             true => Some(self.on_its_link(hop)),

@@ -1,4 +1,4 @@
-//! The passwords of BGP sessions: files that people or Kubernetes write on each node.
+//! Reads the passwords of BGP sessions from files that the user or Kubernetes writes on each node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -11,16 +11,16 @@ use tartan_decide::BgpPeer;
 use tartan_objects::secret::{self, SecretKeyRef};
 use tracing::warn;
 
-/// How often the files are read again: nothing notifies the agent of a new password.
+/// Interval at which the files are reread. The agent is not notified when a password changes.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Some editors begin a file with it.
+/// The UTF-8 byte-order mark, which some editors write at the start of a file.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// The passwords that sessions need, as far as they could be read.
+/// The passwords of BGP sessions, and the errors from reading them.
 pub(super) struct Passwords {
     folder: PathBuf,
     known: BTreeMap<SecretKeyRef, Password>,
-    /// Why files could not be read at the last attempt.
+    /// The error for each file that could not be read at the last attempt.
     failures: BTreeMap<SecretKeyRef, String>,
     read_at: Option<Instant>,
 }
@@ -34,15 +34,15 @@ impl Passwords {
         Passwords { folder, known: BTreeMap::new(), failures: BTreeMap::new(), read_at: None }
     }
 
-    /// When the files have to be read again. None if no session needs one.
+    /// Returns the time at which the files must be reread, or `None` if no session needs a password.
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.read_at
     }
 
-    /// Reads the passwords of these peers, and forgets all others. If a file cannot be read any more, its last password stays in
-    /// use: the file may be about to be replaced.
+    /// Reads the passwords of `peers`, and forgets all others. If a file becomes unreadable, its last password stays in
+    /// use, because the file may be about to be replaced.
     pub(super) fn read<'a>(&mut self, peers: impl Iterator<Item = &'a BgpPeer>, now: Instant) {
-        // All nodes may have one password.
+        // Read each file only once, because all peers may share one password.
         let sources: BTreeSet<&SecretKeyRef> = peers.filter_map(|peer| peer.password.as_ref()).collect();
         self.known.retain(|source, _| sources.contains(source));
         self.failures.retain(|source, _| sources.contains(source));
@@ -67,7 +67,8 @@ impl Passwords {
         }
     }
 
-    /// How to speak with a peer. None if it needs a password that is not known: without one, anybody could speak for it.
+    /// Returns a peer's session settings, including its password. Returns `None` if a required password is unknown,
+    /// because a session without it would let anyone impersonate the peer.
     pub(super) fn config(&self, peer: &BgpPeer) -> Option<PeerConfig> {
         let password = match &peer.password {
             Some(source) => Some(self.known.get(source)?.clone()),
@@ -76,24 +77,24 @@ impl Passwords {
         Some(PeerConfig { password, ..peer.config.clone() })
     }
 
-    /// Whether a peer needs a password that is not known.
+    /// Returns true if a peer needs a password that is unknown.
     pub(super) fn is_missing(&self, peer: &BgpPeer) -> bool {
         peer.password.as_ref().is_some_and(|source| !self.known.contains_key(source))
     }
 
-    /// Why a peer's password could not be read.
+    /// Returns the error from the last attempt to read a peer's password.
     pub(super) fn failure(&self, peer: &BgpPeer) -> Option<&str> {
         self.failures.get(peer.password.as_ref()?).map(String::as_str)
     }
 
-    /// Says why a peer could not be spoken with from now on: its password is not known, and cannot be read.
-    pub(super) fn obstacle(&self, peer: &BgpPeer) -> Option<String> {
+    /// Returns the error that would prevent a session with `peer`, if its password is unknown and cannot be read now.
+    pub(super) fn read_error(&self, peer: &BgpPeer) -> Option<String> {
         let source = peer.password.as_ref().filter(|source| !self.known.contains_key(*source))?;
         let path = source.path(&self.folder);
         read(&path).err().map(|error| unreadable(&path, &error))
     }
 
-    /// Why passwords could not be read, one reason for each file.
+    /// Returns the error for each password file that could not be read.
     pub(super) fn failures(&self) -> impl Iterator<Item = &str> {
         self.failures.values().map(String::as_str)
     }
@@ -103,9 +104,8 @@ fn unreadable(path: &Path, error: &str) -> String {
     format!("cannot read the password in {}: {error}", path.display())
 }
 
-/// Reads the password in a file.
 fn read(path: &Path) -> Result<Password, String> {
-    // Enough to see that a password is too long.
+    // Read just enough bytes to detect a password that is too long.
     let longest = (BYTE_ORDER_MARK.len() + Password::MAX + b"\r\n".len() + 1) as u64;
     let mut text = Vec::new();
     let read = File::open(path).and_then(|file| file.take(longest).read_to_end(&mut text));
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_without_its_password_is_not_spoken_with() {
+    fn a_peer_without_its_password_gets_no_session() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("bgp/r1");
         let (mut passwords, peer, now) =
@@ -168,15 +168,15 @@ mod tests {
         assert_eq!((passwords.config(&peer), passwords.is_missing(&peer)), (None, true));
         let failure = passwords.failure(&peer).unwrap();
         assert!(failure.contains(file.to_str().unwrap()) && failure.contains("No such file"), "{failure}");
-        assert_eq!(passwords.obstacle(&peer).as_deref(), Some(failure));
+        assert_eq!(passwords.read_error(&peer).as_deref(), Some(failure));
         fs::create_dir(folder.path().join("bgp")).unwrap();
         fs::write(&file, "s3cret\n").unwrap();
-        assert_eq!(passwords.obstacle(&peer), None, "it can be read by now");
+        assert_eq!(passwords.read_error(&peer), None, "it can be read by now");
         passwords.read([&peer].into_iter(), now);
         let password = Password::new(b"s3cret");
         assert_eq!(passwords.config(&peer).unwrap().password, password);
         assert_eq!(passwords.failures().count(), 0);
-        // Somebody is about to write a new one.
+        // The file is empty while it is being rewritten.
         fs::write(&file, "").unwrap();
         passwords.read([&peer].into_iter(), now);
         assert_eq!(passwords.config(&peer).unwrap().password, password);

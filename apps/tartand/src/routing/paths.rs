@@ -15,43 +15,40 @@ use crate::reply::failure;
 use crate::routing::links::{candidate, is_on_link, source};
 use crate::routing::next_hops::Resolver;
 
-/// The most paths of one answer: with more it would not fit into a message of the agent's socket.
+/// Maximum number of paths in one answer. More would not fit into a message on the agent's socket.
 pub(super) const MAX_PATHS: usize = 50_000;
 
-/// A question that the speaker's threads answer, so that the event loop does not wait for them.
+/// A pending query for BGP paths. The speaker's threads answer it, so that the event loop does not have to wait.
 pub(crate) struct PathsQuery {
-    /// One for each link.
+    /// The pending answer of each link's server.
     pub(super) links: Vec<LinkPaths>,
-    /// The peers and what they may announce.
+    /// The peers, with the limits on what they may announce.
     pub(super) peers: BTreeMap<IpAddr, BgpPeer>,
-    /// Tells which routes would bypass the encryption.
+    /// Identifies the routes that would bypass encryption.
     pub(super) facts: LearnedRouteContext,
     /// The gateways of the next hops that are not on a link.
     pub(super) resolver: Resolver,
-    /// The names of the other nodes.
+    /// The names of the other nodes, by address.
     pub(super) names: HashMap<IpAddr, NodeName>,
 }
 
 /// The paths of the peers on one link.
 pub(super) struct LinkPaths {
-    /// The speaker's answer: one path more than [`MAX_PATHS`] if there are too many.
+    /// Receives the server's answer, which has [`MAX_PATHS`] + 1 paths if there are too many.
     pub(super) paths: Receiver<Vec<PathReport>>,
-    /// The link on which next hops have to be.
+    /// The link on which next hops must be.
     pub(super) link: IfName,
-    /// The networks on it.
+    /// The link's subnets.
     pub(super) networks: Vec<Cidr>,
 }
 
 impl PathsQuery {
-    /// Waits for the speaker, and returns the rows of `tartan bgp routes`.
-    ///
-    /// # Errors
-    /// When there are more than [`MAX_PATHS`].
+    /// Waits for the servers, and returns the rows of `tartan bgp routes`. Fails with more than [`MAX_PATHS`] paths.
     pub(crate) fn rows(self) -> Result<Vec<BgpRouteRow>, Failure> {
         let mut rows = Vec::new();
         let mut highest: HashMap<Cidr, u32> = HashMap::new();
         for link in &self.links {
-            // A speaker that has ended knows no paths.
+            // A server that has stopped contributes no paths.
             for path in link.paths.recv().unwrap_or_default() {
                 let (row, preference) = (self.row(link, &path), path.attributes.preference());
                 if row.best {
@@ -66,7 +63,7 @@ impl PathsQuery {
                 format!("there are more than {MAX_PATHS} paths; filter by prefix: tartan bgp routes PREFIX");
             return Err(failure(FailureCode::Invalid, message));
         }
-        // The speaker of each link has compared its own only.
+        // Each link's server has compared only its own paths, so compare LOCAL_PREF across links here.
         let compare = |(mut row, own): (BgpRouteRow, u32)| {
             if let Some(best) = highest.get(&row.prefix).filter(|best| row.best && **best > own) {
                 (row.best, row.reason) = (false, Some(Rejection::LocalPreference(own, *best).to_string()));
@@ -74,7 +71,7 @@ impl PathsQuery {
             row
         };
         let mut rows: Vec<BgpRouteRow> = rows.into_iter().map(compare).collect();
-        // Those of each link are in order already.
+        // The sort is stable, so it keeps the order of each link's paths.
         rows.sort_by_key(|row| row.prefix);
         Ok(rows)
     }
@@ -94,7 +91,7 @@ impl PathsQuery {
         }
     }
 
-    /// Why the routing table does not take a path that the speaker has chosen.
+    /// Returns the reason why the routing table rejects a path that the speaker has selected, if it does.
     fn refusal(&self, on: &LinkPaths, path: &PathReport) -> Option<String> {
         let PathReport { prefix, peer, next_hop, attributes, .. } = path;
         if !is_on_link(*next_hop, &on.networks) {
@@ -120,7 +117,7 @@ impl PathsQuery {
         if self.facts.bypasses_encryption(prefix) {
             return Some("the route would let traffic between pods bypass encryption".into());
         }
-        // A default route has a reason of its own.
+        // A default route contains every next hop. It is checked against the peer's limits below.
         if prefix.length() > 0 && prefix.contains(*next_hop) {
             return Some(format!(
                 "the prefix contains its next hop {next_hop}, so this node reaches the prefix without this route"
@@ -153,12 +150,12 @@ mod tests {
         PathReport { prefix: prefix.unwrap(), peer: peer.unwrap(), next_hop, attributes, rejection }
     }
 
-    /// What is shown of these paths by a router that may announce parts of 10.0.0.0/8.
+    /// Returns the rows for these paths from a router that may announce prefixes within 10.0.0.0/8.
     fn rows(paths: Vec<PathReport>) -> Result<Vec<BgpRouteRow>, Failure> {
         rows_of_links(vec![paths])
     }
 
-    /// What is shown of the paths on each link.
+    /// Returns the rows for several links, given the paths on each.
     fn rows_of_links(links: Vec<Vec<PathReport>>) -> Result<Vec<BgpRouteRow>, Failure> {
         let config = PeerConfig::new(65000, 10);
         let allowed = vec!["10.0.0.0/8".parse().unwrap()];
@@ -220,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_has_a_limit() {
+    fn the_number_of_paths_in_an_answer_is_limited() {
         let path = path("10.1.0.0/16", PEER, None);
         assert_eq!(rows(vec![path.clone(); MAX_PATHS]).unwrap().len(), MAX_PATHS);
         let refused = rows(vec![path; MAX_PATHS + 1]).unwrap_err();

@@ -1,4 +1,4 @@
-//! Notes when addresses change their owner, so that older connections are neither kept nor attributed to the new pod.
+//! Records when addresses change owner, so that older connections are neither kept nor attributed to the new pod.
 
 use std::net::IpAddr;
 
@@ -13,9 +13,10 @@ use super::unix_micros;
 pub(crate) struct Arrival {
     pub(crate) node: NodeId,
     pub(crate) key: AttachmentKey,
-    /// Its creation time by that node's clock, in milliseconds since 1970. It is 0 if the node's release does not publish it.
+    /// The interface's creation time by that node's clock, in milliseconds since 1970. 0 if the node runs an older
+    /// release that does not publish it.
     pub(crate) since_ms: u64,
-    /// The time at which this node learned of it, in microseconds since 1970.
+    /// The time at which this node learned of the interface, in microseconds since 1970.
     pub(crate) learned_us: u64,
 }
 
@@ -25,7 +26,7 @@ impl Arrival {
     }
 }
 
-/// The changes of ownership since they were last taken.
+/// The changes of address ownership that the conntrack sweeper has not processed yet.
 #[derive(Debug, Default)]
 pub(crate) struct Handovers {
     /// The addresses of this node's deleted pods.
@@ -35,7 +36,7 @@ pub(crate) struct Handovers {
 }
 
 impl Handovers {
-    /// Inspects an update before the World applies it.
+    /// Notes the changes of address ownership in an update, before the update is applied to `world`.
     pub(super) fn note(&mut self, update: &mut Update, world: &World) {
         match update {
             Update::Endpoint(node, key, Some(new)) => self.note_published(*node, key, new, world),
@@ -50,7 +51,8 @@ impl Handovers {
         }
     }
 
-    /// Also limits `since_ms` to the present, for the flow log. In a segment it orders claims, and must stay as published.
+    /// Records a remote interface if it is new. Also caps its `since_ms` at the current time, for the flow log. In a
+    /// layer 2 segment, `since_ms` orders competing claims to an address, so there it stays as published.
     fn note_published(
         &mut self,
         node: NodeId,

@@ -1,4 +1,6 @@
-//! This node's own records in `records.db`: the choices that must outlive the agent. They survive SIGKILL without an fsync.
+//! The journal, `records.db`: this node's allocations and other state that must outlive the agent.
+//!
+//! Writes do not wait for an fsync, which is not needed to survive SIGKILL.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -18,72 +20,69 @@ use tracing::{info, warn};
 const ENDPOINTS: &str = "endpoint/";
 const RELEASED: &str = "released/";
 const BRIDGES: &str = "bridge/";
-/// Blocks that are this node's as far as it knows.
+/// Key prefix of the address blocks that this node believes it owns.
 const HELD: &str = "held/";
-/// The epoch that connections are judged in.
+/// Key of the current policy epoch, the version number with which accepted connections are marked.
 const EPOCH: &str = "epoch";
-/// The interface to the other nodes.
+/// Key of the last selected uplink.
 const UPLINK: &str = "uplink";
-/// Paths that lost packets: `path/NODE/PATH`.
+/// Key prefix of the paths that lost packets: `path/NODE/PATH`.
 const PATHS: &str = "path/";
-/// The boot that the records are of.
+/// Key of the boot ID under which the records were written.
 const BOOT: &str = "boot";
-/// Written to see whether anything can be written.
-const TRIED: &str = "tried";
-/// How many released addresses are remembered over a restart.
+/// Key that is written to test whether the journal is writable.
+const WRITE_TEST: &str = "tried";
+/// Maximum number of released addresses that are remembered across a restart.
 const MAX_RELEASED: usize = 65_536;
-/// After how many transactions the write-ahead log, some megabytes by then, is moved into the file.
-const CHECKPOINT: u32 = 100;
-/// How long until what could not be written is tried again.
+/// Number of transactions between checkpoints. The write-ahead log grows to a few megabytes in that time.
+const CHECKPOINT_INTERVAL: u32 = 100;
+/// Delay before a failed write is retried.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// What has become worse, if that was not said yet.
-type News = Option<String>;
+/// An error message, or `None` if the same error has already been reported.
+type NewError = Option<String>;
 
-/// The records, and whether they can be written.
+/// The node's persistent records, and the state of failed writes.
 pub struct Journal {
     store: Sqlite,
-    /// The machine's boot (random(4), `boot_id`), if it is known.
+    /// The machine's boot ID (`boot_id` in random(4)), if known.
     boot: Option<String>,
-    /// Transactions since the log was moved.
+    /// The number of transactions since the last checkpoint.
     written: Cell<u32>,
-    /// Closed after `store`, see [`Sqlite::leave_log`].
-    log: LogMover,
-    /// Whether the last record could be written, or why not.
+    /// Must be dropped after `store`; see [`Sqlite::leave_log`].
+    log: Checkpointer,
+    /// The error of the last failed write, until a retry succeeds.
     status: Result<(), String>,
-    /// Records that hold whether they can be written or not, and could not be.
+    /// Records that are already in effect but could not be written. They are retried.
     unpersisted: Vec<Record>,
     retry_at: Option<Instant>,
 }
 
-/// A thread that moves the write-ahead log into the file: that waits for the disk, and an ADD must not.
-struct LogMover {
-    /// None once the thread is to end.
+/// A thread that checkpoints the write-ahead log. A checkpoint waits for the disk, which must not delay an ADD.
+struct Checkpointer {
+    /// Set to `None` to stop the thread.
     requests: Option<Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// The number of a network's bridge, as it is kept.
+/// The stored form of a network's bridge number.
 #[derive(Serialize, Deserialize)]
 struct Number {
     number: u32,
 }
 
-/// A pod's interface, as it is kept.
+/// The stored form of a pod's interface.
 #[derive(Serialize, Deserialize)]
 struct StoredEndpoint {
     #[serde(flatten)]
     endpoint: Endpoint,
-    /// The runtime was not told of it.
+    /// True if the interface's CNI ADD or DEL is unfinished. The next agent removes such an interface.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     adding: bool,
 }
 
 impl Journal {
-    /// Opens the journal of a state folder, in this boot of the machine.
-    ///
-    /// # Errors
-    /// When its file cannot be opened.
+    /// Opens the journal in `state_dir`. `boot` is the machine's current boot ID.
     pub fn open_in_boot(state_dir: &std::path::Path, boot: Option<String>) -> anyhow::Result<Journal> {
         let path = state_dir.join("records.db");
         let open = || Sqlite::open(&path).context("cannot open the node's pod records");
@@ -93,35 +92,36 @@ impl Journal {
             store,
             boot,
             written: Cell::new(0),
-            log: LogMover::start(other)?,
+            log: Checkpointer::start(other)?,
             status: Ok(()),
             unpersisted: Vec::new(),
             retry_at: None,
         })
     }
 
-    /// Everything kept, as updates in the order in which they have to be applied.
+    /// Returns all records as updates, in the order in which they must be applied.
     ///
     /// # Errors
-    /// Also when a record is not understood: what it holds might be given away a second time, and a pod be cut off.
+    /// Fails if the file cannot be read or a record cannot be parsed. Skipping a record could assign an address twice,
+    /// and disconnect a pod.
     pub(crate) fn updates(&self) -> anyhow::Result<Vec<Update>> {
-        // Without this one the uplink is looked for as at the first start.
+        // Ignore an invalid uplink record: the uplink is then selected as on the first start.
         let mut updates: Vec<Update> = self.store.list(UPLINK)?.entries.iter().filter_map(uplink).collect();
-        // Without these, paths are taken until probes are lost on them.
+        // Ignore invalid path records too: such a path is then used until probes detect its fault again.
         updates.extend(self.store.list(PATHS)?.entries.iter().filter_map(path_fault));
         updates.extend(self.read(BRIDGES, bridge)?);
         updates.extend(self.read(HELD, held)?);
         let endpoints: Vec<StoredEndpoint> =
             self.read(ENDPOINTS, |entry| serde_json::from_slice(&entry.value).ok())?;
-        // Network namespaces do not outlive a boot, and runtimes do not delete what a power failure ended.
+        // Network namespaces do not survive a reboot, and runtimes send no DEL for pods that a power failure ended.
         let was_rebooted = self.note_boot(&endpoints)?;
-        let ended = endpoints.iter().filter(|stored| was_rebooted && !is_there(&stored.endpoint)).count();
+        let ended = endpoints.iter().filter(|stored| was_rebooted && !netns_exists(&stored.endpoint)).count();
         if ended > 0 {
             info!("the machine was rebooted; the addresses of {ended} interfaces are free again");
         }
         for StoredEndpoint { endpoint, adding } in endpoints {
             let key = endpoint.key.clone();
-            let has_ended = was_rebooted && !is_there(&endpoint);
+            let has_ended = was_rebooted && !netns_exists(&endpoint);
             updates.push(Update::RestoredEndpoint(endpoint));
             if adding && !has_ended {
                 warn!("container {key}: its ADD or DEL was not finished; its interface is removed");
@@ -136,23 +136,21 @@ impl Journal {
         Ok(updates)
     }
 
-    /// Records interfaces that were deleted while no agent ran as unfinished: the agent that is built next removes them.
-    ///
-    /// # Errors
-    /// When they cannot be read or written.
+    /// Marks the interfaces that were deleted while the agent was down as unfinished, so that the agent removes them
+    /// when it loads the journal.
     pub fn begin_dels<'a>(&self, keys: impl Iterator<Item = &'a AttachmentKey>) -> anyhow::Result<()> {
         let mut writes = Vec::new();
         for name in keys.map(endpoint_key) {
             let Some(entry) = self.store.get(&name)? else { continue };
             let found: StoredEndpoint =
-                serde_json::from_slice(&entry.value).with_context(|| misunderstood(&name))?;
+                serde_json::from_slice(&entry.value).with_context(|| parse_error(&name))?;
             writes.push((name, Some(stored(&found.endpoint, true)?)));
         }
         Ok(self.store.write_all(&writes)?)
     }
 
-    /// Writes down which boot this is; returns whether the records are of an earlier one. Then the interfaces are recorded as
-    /// unfinished, so that they go also if this agent dies before it has released them.
+    /// Stores the current boot ID, and returns true if the records are from an earlier boot. In that case, interfaces
+    /// whose namespace is gone are marked unfinished, so that they are removed even if this agent dies first.
     fn note_boot(&self, endpoints: &[StoredEndpoint]) -> anyhow::Result<bool> {
         let Some(boot) = &self.boot else { return Ok(false) };
         let before = self.store.get(BOOT)?.map(|entry| entry.value);
@@ -162,7 +160,7 @@ impl Journal {
         let mut writes = vec![(BOOT.to_owned(), Some(boot.clone().into_bytes()))];
         if before.is_some() {
             let ended =
-                endpoints.iter().map(|stored| &stored.endpoint).filter(|endpoint| !is_there(endpoint));
+                endpoints.iter().map(|stored| &stored.endpoint).filter(|endpoint| !netns_exists(endpoint));
             for endpoint in ended {
                 writes.push((endpoint_key(&endpoint.key), Some(stored(endpoint, true)?)));
             }
@@ -171,14 +169,14 @@ impl Journal {
         Ok(before.is_some())
     }
 
-    /// Writes choices that belong together: all of them, or none.
+    /// Writes records in one transaction.
     ///
     /// # Errors
-    /// With the reason, if it is another one than last time.
-    pub(crate) fn persist(&mut self, records: Vec<Record>) -> Result<(), News> {
+    /// Fails if the write fails. The error has a message only if it differs from the previous one.
+    pub(crate) fn persist(&mut self, records: Vec<Record>) -> Result<(), NewError> {
         self.forget_replaced(&records);
         let Err(error) = self.write(&records) else { return Ok(()) };
-        let holds_anyway = |record: &Record| {
+        let is_already_in_effect = |record: &Record| {
             matches!(
                 record,
                 Record::Bridge(..)
@@ -189,11 +187,11 @@ impl Journal {
                     | Record::PathFault(..)
             )
         };
-        self.unpersisted.extend(records.into_iter().filter(holds_anyway));
+        self.unpersisted.extend(records.into_iter().filter(is_already_in_effect));
         Err(self.note_failure(&error))
     }
 
-    /// Forgets waiting records that have the same keys as these: written later, they would undo these.
+    /// Drops pending records that have the same keys as `records`. A later retry would overwrite the newer values.
     fn forget_replaced(&mut self, records: &[Record]) {
         if self.unpersisted.is_empty() {
             return;
@@ -203,30 +201,28 @@ impl Journal {
         self.unpersisted.retain(|waiting| key_of(waiting).is_none_or(|key| !replaced.contains(&key)));
     }
 
-    /// Why nothing can be written, if that is so.
+    /// Returns why the journal is not writable, or `None` if it is.
     pub(crate) fn failure(&self) -> Option<&str> {
         self.status.as_ref().err().map(String::as_str)
     }
 
-    /// When a write is to be retried.
     pub(crate) fn retry_at(&self) -> Option<Instant> {
         self.retry_at
     }
 
-    /// Schedules a retry if one is needed.
     pub(crate) fn schedule_retry(&mut self, now: Instant) {
         if self.status.is_err() {
             self.retry_at.get_or_insert(now + RETRY);
         }
     }
 
-    /// Tries again what could not be written, if it is time. Returns the outcome if it was tried.
-    pub(crate) fn retry(&mut self, now: Instant) -> Option<Result<(), News>> {
+    /// Retries the failed writes if a retry is due. Returns `None` if it is not.
+    pub(crate) fn retry(&mut self, now: Instant) -> Option<Result<(), NewError>> {
         if self.retry_at.is_none_or(|at| now < at) {
             return None;
         }
         self.retry_at = None;
-        if let Err(error) = self.try_out() {
+        if let Err(error) = self.test_write() {
             return Some(Err(self.note_failure(&error)));
         }
         self.status = Ok(());
@@ -234,18 +230,18 @@ impl Journal {
         Some(Ok(()))
     }
 
-    /// Looks whether the file is still there; returns the reason if it has just gone.
-    pub(crate) fn check(&mut self) -> News {
-        let error = self.store.get(TRIED).err()?;
+    /// Checks that the file is still accessible. Returns a message if there is a new error.
+    pub(crate) fn check(&mut self) -> NewError {
+        let error = self.store.get(WRITE_TEST).err()?;
         self.note_failure(&error.into())
     }
 
-    /// Remembers a failure; returns it unless the last one was the same.
-    fn note_failure(&mut self, error: &anyhow::Error) -> News {
+    /// Records a failure. Returns its message unless it equals the previous one.
+    fn note_failure(&mut self, error: &anyhow::Error) -> NewError {
         let message = format!("cannot write a pod record: {error:#}");
-        let is_news = self.failure() != Some(&message);
+        let is_new = self.failure() != Some(&message);
         self.status = Err(message.clone());
-        is_news.then_some(message)
+        is_new.then_some(message)
     }
 
     fn write(&self, records: &[Record]) -> anyhow::Result<()> {
@@ -255,24 +251,24 @@ impl Journal {
         let writes: Vec<_> = records.iter().map(entry_of).collect::<Result<_, _>>()?;
         self.store.write_all(&writes)?;
         self.written.set(self.written.get() + 1);
-        if self.written.get() >= CHECKPOINT {
+        if self.written.get() >= CHECKPOINT_INTERVAL {
             self.written.set(0);
             self.log.request();
         }
         Ok(())
     }
 
-    /// Writes what waits and something more, so that it is known whether anything can be written.
-    fn try_out(&self) -> anyhow::Result<()> {
+    /// Writes the pending records and a test key, to find out whether the journal is writable again.
+    fn test_write(&self) -> anyhow::Result<()> {
         self.write(&self.unpersisted)?;
-        Ok(self.store.put(TRIED, b"", Expect::Any, Durability::Crash).map(drop)?)
+        Ok(self.store.put(WRITE_TEST, b"", Expect::Any, Durability::Crash).map(drop)?)
     }
 
-    /// What is kept below a prefix, the oldest first.
+    /// Reads and parses the entries with a key prefix, oldest first.
     fn read<T>(&self, prefix: &str, update: impl Fn(&Entry) -> Option<T>) -> anyhow::Result<Vec<T>> {
         let mut entries = self.store.list(prefix)?.entries;
         entries.sort_by_key(|entry| entry.revision);
-        entries.iter().map(|entry| update(entry).with_context(|| misunderstood(&entry.key))).collect()
+        entries.iter().map(|entry| update(entry).with_context(|| parse_error(&entry.key))).collect()
     }
 
     fn forget_old_releases(&self) -> anyhow::Result<()> {
@@ -283,8 +279,8 @@ impl Journal {
     }
 }
 
-impl LogMover {
-    fn start(store: Sqlite) -> anyhow::Result<LogMover> {
+impl Checkpointer {
+    fn start(store: Sqlite) -> anyhow::Result<Checkpointer> {
         let (requests, received) = channel();
         let run = move || {
             while received.recv().is_ok() {
@@ -295,17 +291,17 @@ impl LogMover {
         };
         let thread = thread::Builder::new().name("records-log".into()).spawn(run);
         let thread = thread.context("cannot start a thread")?;
-        Ok(LogMover { requests: Some(requests), thread: Some(thread) })
+        Ok(Checkpointer { requests: Some(requests), thread: Some(thread) })
     }
 
     fn request(&self) {
-        // The thread ends with the journal only.
+        // Sending cannot fail, because the thread runs until the journal is dropped.
         let _ = self.requests.as_ref().map(|requests| requests.send(()));
     }
 }
 
-impl Drop for LogMover {
-    /// Waits until the files are closed: whoever opens or removes them next has them alone.
+impl Drop for Checkpointer {
+    /// Waits until the thread has closed the database, so that its files can safely be reopened or removed.
     fn drop(&mut self) {
         self.requests = None;
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
@@ -314,22 +310,23 @@ impl Drop for LogMover {
     }
 }
 
-/// Whether the namespace that an interface was added in is there: release 0.1.0 adds some without noting the boot.
-fn is_there(endpoint: &Endpoint) -> bool {
-    leads_there(&endpoint.netns)
+/// Returns true if an interface's network namespace still exists. A changed boot ID is not proof that it is gone,
+/// because release 0.1.0 adds interfaces without storing the boot ID.
+fn netns_exists(endpoint: &Endpoint) -> bool {
+    is_same_netns(&endpoint.netns)
 }
 
-/// Whether the path of a pod's namespace still leads to it.
-pub(crate) fn leads_there(place: &NetnsPlace) -> bool {
+/// Returns true if the path of a pod's network namespace still refers to that namespace.
+pub(crate) fn is_same_netns(place: &NetnsPlace) -> bool {
     std::fs::metadata(&place.path)
         .is_ok_and(|found| (found.dev(), found.ino()) == (place.device, place.inode))
 }
 
-fn misunderstood(key: &str) -> String {
+fn parse_error(key: &str) -> String {
     format!("cannot parse record {key} in records.db: run the release that wrote it, or restore a backup")
 }
 
-/// The key and value that a record is kept as; no value removes it.
+/// Returns the key and value under which a record is stored. A value of `None` deletes the key.
 fn entry_of(record: &Record) -> anyhow::Result<(String, Option<Vec<u8>>)> {
     Ok(match record {
         Record::Adding(endpoint) => (endpoint_key(&endpoint.key), Some(stored(endpoint, true)?)),
@@ -418,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_without_newer_fields_is_of_no_list_and_routes_everything() {
+    fn an_old_record_defaults_to_no_cni_list_and_both_default_routes() {
         let updates = restored(OLD);
         let [Update::RestoredEndpoint(endpoint)] = updates.as_slice() else { unreachable!("{updates:?}") };
         assert_eq!(endpoint.list, None);
@@ -438,7 +435,7 @@ mod tests {
         let journal = Journal::open_in_boot(folder.path(), None).unwrap();
         journal.store.write_all(&[("endpoint/c1/eth0".into(), Some(OLD.into()))]).unwrap();
         drop(journal);
-        // What an earlier release recorded is of no known boot.
+        // Records from an older release have no boot ID, so the first start does not count as a reboot.
         assert_eq!([updates("a"), updates("a"), updates("b"), updates("b")], [0, 0, 1, 1]);
     }
 
@@ -453,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn a_del_that_was_left_is_done_also_for_the_record_of_an_earlier_release() {
+    fn a_missed_del_detaches_an_interface_recorded_by_an_older_release() {
         let folder = tempfile::tempdir().unwrap();
         let journal = Journal::open_in_boot(folder.path(), None).unwrap();
         journal.store.write_all(&[("endpoint/c1/eth0".into(), Some(OLD.into()))]).unwrap();
@@ -496,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_lost_packets_is_remembered_until_it_carries_them() {
+    fn a_path_fault_is_stored_until_it_is_cleared() {
         let folder = tempfile::tempdir().unwrap();
         let mut journal = Journal::open_in_boot(folder.path(), None).unwrap();
         let peer = NodeId::from_bytes([7; 16]);
@@ -508,9 +505,9 @@ mod tests {
         assert!(journal.updates().unwrap().is_empty());
     }
 
-    /// With an earlier epoch, the next agent would take verdicts of before for its own.
+    /// If an older policy epoch (version number) were stored, the next agent would treat outdated verdicts as current.
     #[test]
-    fn a_record_that_waited_does_not_replace_a_later_one() {
+    fn a_retried_record_does_not_overwrite_a_newer_one() {
         let folder = tempfile::tempdir().unwrap();
         let mut journal = Journal::open_in_boot(folder.path(), None).unwrap();
         let [file, away] = ["records.db", "away.db"].map(|name| folder.path().join(name));

@@ -1,4 +1,4 @@
-//! What this node knows, and what has to be decided anew because of it.
+//! The node's state: its model of the cluster, its records on disk, and the outdated parts of the desired state.
 
 mod arrivals;
 mod journal;
@@ -17,37 +17,34 @@ use tracing::{error, warn};
 
 pub(crate) use arrivals::{Arrival, Handovers};
 pub use journal::Journal;
-pub(crate) use journal::leads_there;
-pub(crate) use object::{is_about_networks, is_current};
+pub(crate) use journal::is_same_netns;
+pub(crate) use object::{affects_conditions, is_current};
 
 use crate::node::Identity;
 
-/// How long an address that Docker has reserved is kept for its container. `docker run` comes for it within a second.
-const RESERVED: Duration = Duration::from_secs(30);
+/// How long an address that Docker has reserved is held for its container. `docker run` claims it within a second.
+const RESERVATION_TIME: Duration = Duration::from_secs(30);
 
-/// The node's knowledge of the cluster and of its own pods, with everything that follows from it but is no kernel row.
+/// The node's knowledge of the cluster and its own pods, and all derived state except kernel objects.
 pub struct NodeState {
     world: World,
     journal: Journal,
-    /// Scopes to be decided anew.
+    /// The parts of the desired state that must be recomputed.
     dirty: BTreeSet<Scope>,
-    /// What cannot be done, by the scope that wants it.
+    /// The problems that were found when each part of the desired state was last computed.
     conditions: BTreeMap<Scope, Vec<Condition>>,
     handovers: Handovers,
-    /// Until when released addresses rest.
-    rests: BTreeMap<AddressInBlock, Instant>,
-    /// With its time in milliseconds since 1970.
+    /// The time at which each released or reserved address may be assigned again.
+    cooldowns: BTreeMap<AddressInBlock, Instant>,
+    /// The last error, and its time in milliseconds since 1970.
     last_error: Option<(String, u64)>,
     started: SystemTime,
-    /// This tick allocated much more than it keeps; trim the heap at its end.
+    /// True if this event loop iteration allocated much temporary memory, so that the heap is trimmed at its end.
     trim_heap: bool,
 }
 
 impl NodeState {
-    /// The state that the journal remembers.
-    ///
-    /// # Errors
-    /// When the journal cannot be read.
+    /// Restores the state from the journal.
     #[expect(clippy::disallowed_methods, reason = "this is a timestamp, not a timeout")]
     pub(crate) fn restore(identity: &Identity, journal: Journal) -> anyhow::Result<NodeState> {
         let updates = journal.updates()?;
@@ -57,7 +54,7 @@ impl NodeState {
             dirty: BTreeSet::from([Scope::Node]),
             conditions: BTreeMap::new(),
             handovers: Handovers::default(),
-            rests: BTreeMap::new(),
+            cooldowns: BTreeMap::new(),
             last_error: None,
             started: SystemTime::now(),
             trim_heap: false,
@@ -68,7 +65,6 @@ impl NodeState {
         Ok(state)
     }
 
-    /// What is known of the cluster and this node.
     pub fn world(&self) -> &World {
         &self.world
     }
@@ -77,7 +73,7 @@ impl NodeState {
         &self.journal
     }
 
-    /// Returns the conditions of all scopes, as they were last decided.
+    /// Returns the problems that were found when the desired state was last computed.
     pub(crate) fn all_conditions(&self) -> impl Iterator<Item = &Condition> {
         self.conditions.values().flatten()
     }
@@ -101,7 +97,8 @@ impl NodeState {
         self.started
     }
 
-    /// Applies an update that cannot be refused. Returns false if a choice that it led to could not be written down.
+    /// Applies an update to the agent's model of the cluster. Returns false if the resulting records, such as allocated
+    /// addresses, could not be written to disk, or if the update is unexpectedly rejected.
     pub(crate) fn apply(&mut self, mut update: Update) -> bool {
         self.handovers.note(&mut update, &self.world);
         match self.world.apply(update) {
@@ -113,19 +110,19 @@ impl NodeState {
         }
     }
 
-    /// Chooses the addresses of a new interface. Returns false if the choice could not be written down.
+    /// Chooses the addresses of a new interface. Returns false if they could not be written to the journal.
     ///
     /// # Errors
-    /// When the interface cannot be had; nothing has changed then.
+    /// Fails if the interface is rejected. The state is then unchanged.
     pub(crate) fn attach(&mut self, attach: Attach) -> Result<bool, Refused> {
         let effects = self.world.apply(Update::Attach(attach))?;
         Ok(self.take(effects))
     }
 
-    /// Replaces the host ports of an interface. Returns false if they could not be written down.
+    /// Replaces the host ports of an interface. Returns false if they could not be written to the journal.
     ///
     /// # Errors
-    /// Fails if another pod has one of the ports. Nothing has changed then.
+    /// Fails if another pod uses one of the ports. The state is then unchanged.
     pub(crate) fn set_host_ports(
         &mut self,
         key: AttachmentKey,
@@ -135,10 +132,10 @@ impl NodeState {
         Ok(self.take(effects))
     }
 
-    /// Keeps an address for a container that Docker is about to add.
+    /// Reserves an address for a container that Docker is about to add.
     ///
     /// # Errors
-    /// When this node cannot give it.
+    /// Fails if this node cannot assign the address.
     pub(crate) fn reserve(
         &mut self,
         wanted: &Reservation,
@@ -146,8 +143,8 @@ impl NodeState {
     ) -> Result<InterfaceAddress, Refused> {
         let (reserved, address, effects) = self.world.reserve(wanted)?;
         self.take(effects);
-        let until = self.rests.entry(reserved).or_insert(now);
-        *until = (*until).max(now + RESERVED);
+        let until = self.cooldowns.entry(reserved).or_insert(now);
+        *until = (*until).max(now + RESERVATION_TIME);
         Ok(address)
     }
 
@@ -155,20 +152,19 @@ impl NodeState {
         self.dirty.extend(effects.dirty);
         match self.journal.persist(effects.records) {
             Ok(()) => true,
-            Err(Some(news)) => {
-                self.record_error(news);
+            Err(Some(message)) => {
+                self.record_error(message);
                 false
             }
             Err(None) => false,
         }
     }
 
-    /// Has a scope decided anew in the next round.
+    /// Marks a part of the desired state to be recomputed in the next round.
     pub(crate) fn mark_dirty(&mut self, scope: Scope) {
         self.dirty.insert(scope);
     }
 
-    /// Has everything decided anew.
     pub(crate) fn mark_all_dirty(&mut self) {
         self.dirty.extend(self.world.scopes());
     }
@@ -177,7 +173,8 @@ impl NodeState {
         !self.dirty.is_empty()
     }
 
-    /// Ends a batch of updates and returns the scopes to decide; what becomes dirty from now on belongs to the next round.
+    /// Ends a batch of updates, and returns the parts of the desired state to recompute. Parts that become outdated
+    /// later belong to the next round.
     pub(crate) fn take_dirty(&mut self) -> BTreeSet<Scope> {
         let effects = self.world.finish_batch();
         self.take(effects);
@@ -188,18 +185,18 @@ impl NodeState {
         std::mem::take(&mut self.handovers)
     }
 
-    /// Takes what has changed since the last time, as far as answers to proxies depend on it.
-    pub(crate) fn take_touched(&mut self) -> CacheInvalidation {
+    /// Returns the changes since the last call that invalidate the cached authorization rules for proxies.
+    pub(crate) fn take_invalidation(&mut self) -> CacheInvalidation {
         self.world.take_invalidation()
     }
 
-    /// Decides a scope and remembers what cannot be done of it.
+    /// Computes one part of the desired state, and stores the problems that this finds.
     pub(crate) fn decide(&mut self, scope: &Scope) -> Decision {
         let mut decision = self.world.decide(scope);
         let conditions = std::mem::take(&mut decision.conditions);
         let before = self.conditions_of(scope);
         let is_conflict = |condition: &&Condition| matches!(condition, Condition::AddressInUseTwice { .. });
-        // When one of the pods is gone, the log still says why connections were lost.
+        // Log each new address conflict, so that lost connections can still be explained after one of the pods is gone.
         for conflict in conditions.iter().filter(is_conflict).filter(|conflict| !before.contains(conflict)) {
             warn!("{conflict}");
         }
@@ -211,70 +208,70 @@ impl NodeState {
         decision
     }
 
-    /// Retries what could not be written down, when it is time. Returns the interfaces that could not be released because
-    /// of that: not every runtime asks a second time.
+    /// Retries failed journal writes if a retry is due. On success, returns the interfaces that are still waiting to be
+    /// released, because not every runtime repeats a failed DEL.
     pub(crate) fn retry_journal(&mut self, now: Instant) -> Vec<AttachmentKey> {
         match self.journal.retry(now) {
             Some(Ok(())) => self.leaving().collect(),
-            Some(Err(Some(news))) => {
-                self.record_error(news);
+            Some(Err(Some(message))) => {
+                self.record_error(message);
                 Vec::new()
             }
             Some(Err(None)) | None => Vec::new(),
         }
     }
 
-    /// Notices that the journal's file is gone before the next record has to be written.
+    /// Checks that the journal's file still exists, to report a loss before the next write fails.
     pub(crate) fn check_journal(&mut self) {
-        if let Some(news) = self.journal.check() {
-            self.record_error(news);
+        if let Some(message) = self.journal.check() {
+            self.record_error(message);
         }
     }
 
-    /// The interfaces that are on their way out.
+    /// Returns the interfaces that are being deleted.
     pub(crate) fn leaving(&self) -> impl Iterator<Item = AttachmentKey> + '_ {
         let leaving = self.world.workloads.endpoints().filter(|attached| attached.phase == Phase::Leaving);
         leaving.map(|attached| attached.endpoint.key.clone())
     }
 
-    /// Whether an interface is to work and its runtime knows of it.
-    pub(crate) fn is_wanted(&self, key: &AttachmentKey) -> bool {
+    /// Returns true if an interface is in service: its ADD has finished, and it is not being deleted.
+    pub(crate) fn is_in_service(&self, key: &AttachmentKey) -> bool {
         self.world.workloads.endpoint(key).is_some_and(|attached| attached.phase == Phase::InService)
     }
 
-    /// Logs an error, and shows it as the last one.
+    /// Logs an error, and stores it as the last error for `tartan status`.
     pub(crate) fn record_error(&mut self, message: String) {
         error!("{message}");
         self.last_error = Some((message, unix_millis()));
     }
 
-    /// Shows an error that was logged elsewhere as the last one.
-    pub(crate) fn note_error(&mut self, message: String) {
+    /// Stores an error as the last error for `tartan status`, without logging it.
+    pub(crate) fn set_last_error(&mut self, message: String) {
         self.last_error = Some((message, unix_millis()));
     }
 
-    /// When the event loop has to tick for the journal, or for an address that has rested.
+    /// Returns the time of the next journal retry or the next end of an address's cooldown.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        self.rests.values().copied().chain(self.journal.retry_at()).min()
+        self.cooldowns.values().copied().chain(self.journal.retry_at()).min()
     }
 
-    /// Has addresses be given again that have rested long enough.
-    pub(crate) fn end_rests(&mut self, now: Instant) {
-        let rested: Vec<AddressInBlock> =
-            self.rests.extract_if(.., |_, until| now >= *until).map(|(address, _)| address).collect();
-        for address in rested {
+    /// Makes the addresses whose cooldown has ended available again.
+    pub(crate) fn end_cooldowns(&mut self, now: Instant) {
+        let expired: Vec<AddressInBlock> =
+            self.cooldowns.extract_if(.., |_, until| now >= *until).map(|(address, _)| address).collect();
+        for address in expired {
             self.apply(Update::CooldownEnded(address));
         }
     }
 
-    /// Schedules what this tick could not do, and the rest of the addresses that it released.
+    /// Schedules a retry of failed journal writes, and starts the cooldown of newly released addresses.
     pub(crate) fn end_tick(&mut self, now: Instant) {
         self.journal.schedule_retry(now);
-        let resting = self.world.ipam.in_cooldown();
-        self.rests.retain(|address, _| resting.contains(address));
-        for address in resting {
-            if !self.rests.contains_key(address) {
-                self.rests.insert(address.clone(), now + self.world.networks.cooldown(&address.0));
+        let in_cooldown = self.world.ipam.in_cooldown();
+        self.cooldowns.retain(|address, _| in_cooldown.contains(address));
+        for address in in_cooldown {
+            if !self.cooldowns.contains_key(address) {
+                self.cooldowns.insert(address.clone(), now + self.world.networks.cooldown(&address.0));
             }
         }
     }
@@ -288,26 +285,28 @@ impl NodeState {
     }
 }
 
-/// Milliseconds since 1970, by the wall clock: for the order of what nodes write apart from each other, and for people.
+/// Returns the wall-clock time in milliseconds since 1970. It orders writes from different nodes, and is shown to
+/// users.
 pub(crate) fn unix_millis() -> u64 {
     unix_micros() / 1000
 }
 
-/// Microseconds since 1970, by the wall clock, which conntrack's timestamps also use.
+/// Returns the wall-clock time in microseconds since 1970. Conntrack's timestamps use the same clock.
 #[expect(clippy::disallowed_methods, reason = "this is a timestamp, not a timeout")]
 pub(crate) fn unix_micros() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// A time in milliseconds since 1970, as RFC 3339. Other nodes may name any; what is later than the year 9999 cannot be written.
+/// Formats milliseconds since 1970 as RFC 3339. Other nodes can send any value, so it is capped at the year 9999, the
+/// latest that the format allows.
 pub(crate) fn time_of_millis(millis: u64) -> String {
     const LATEST: u64 = 253_402_300_799_000;
     let time = SystemTime::UNIX_EPOCH + Duration::from_millis(millis.min(LATEST));
     humantime::format_rfc3339_seconds(time).to_string()
 }
 
-/// The time of day at `then`, as RFC 3339. It is counted back from this very moment, so that a later answer has the same.
+/// Formats an `Instant` as RFC 3339 wall-clock time. Both clocks are read now, so repeated calls give the same result.
 #[expect(clippy::disallowed_methods, reason = "this is a timestamp, not a timeout")]
 pub(crate) fn time_of(then: Instant) -> String {
     let then = SystemTime::now().checked_sub(then.elapsed()).unwrap_or(SystemTime::UNIX_EPOCH);

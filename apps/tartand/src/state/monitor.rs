@@ -1,4 +1,4 @@
-//! The conditions of decisions and of the journal, and the metrics of addresses.
+//! Reports problems with the desired state and the records on disk, and the metrics of address allocation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ impl Monitored for NodeState {
         for condition in self.all_conditions() {
             let cuts = |block: &Cidr| Some(CutTraffic { ranges: vec![*block], ..CutTraffic::remote() });
             match condition {
-                // `query::peers` combines the reasons of each peer.
+                // `query::peers` reports these, combined into one condition per peer.
                 Condition::NoPath { .. } => {}
                 Condition::NetworkGone { pod, network } => {
                     disconnected.entry(network).or_default().insert(pod);
@@ -107,7 +107,7 @@ fn stranded_pods(world: &World) -> Option<Report> {
     Some(Report::new(Code::PodsOutsideSegment, message).counting(pods.len()).cutting(Some(cuts)))
 }
 
-/// Describes the link that a new node would choose, if it is not the uplink in use.
+/// Returns a warning if a newly started node would choose a different uplink than the one in use.
 fn other_default_route(cx: &Context<'_>) -> Option<String> {
     let uplink = cx.world.local.uplink()?;
     let preferred = uplink.preferred.as_ref()?;

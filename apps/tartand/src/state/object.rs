@@ -1,16 +1,17 @@
-//! Checks whether the objects that users write have reached the World.
+//! Checks whether the objects that users write have reached the agent's model of the cluster.
 
 use tartan_decide::World;
 use tartan_objects::network::Network;
 use tartan_objects::object::{Object, ObjectKind};
 
-/// Whether an object may bring about conditions of this node, and not only what a policy of Kubernetes does.
-pub(crate) fn is_about_networks(object: &Object) -> bool {
+/// Returns true if an object can affect this node's conditions. That excludes Namespaces, Pods, ServiceAccounts and
+/// Kubernetes NetworkPolicies.
+pub(crate) fn affects_conditions(object: &Object) -> bool {
     let kind = object.kind();
     matches!(kind, ObjectKind::Policy(_)) || !kind.is_namespaced() && kind != ObjectKind::Namespace
 }
 
-/// Whether such an object is known as it is here.
+/// Returns true if `world` has this version of an object. Always false for kinds that [`affects_conditions`] excludes.
 pub(crate) fn is_current(world: &World, object: &Object) -> bool {
     match object {
         Object::ClusterNetwork(it) => {
@@ -23,7 +24,7 @@ pub(crate) fn is_current(world: &World, object: &Object) -> bool {
     }
 }
 
-/// A network with the pools that IPPools have given it, if they have.
+/// Returns `written` with the pools that IPPools have assigned to `known`, if any, so that both can be compared.
 fn with_ip_pools(written: Network, known: &Network) -> Network {
     if known.pool_options.is_empty() {
         return written;
@@ -67,7 +68,7 @@ mod tests {
     fn objects_are_current_once_they_come_back_from_the_store() {
         let mut world = world();
         for object in parse("c.yaml", CALICO).unwrap() {
-            assert!(is_about_networks(&object) && !is_current(&world, &object), "{object:?}");
+            assert!(affects_conditions(&object) && !is_current(&world, &object), "{object:?}");
             let stored: Object = serde_json::from_slice(&serde_json::to_vec(&object).unwrap()).unwrap();
             world.apply(Update::from_object(stored).unwrap()).unwrap();
             assert!(is_current(&world, &object), "{object:?}");
@@ -75,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_is_current_with_what_is_kept_beside_it() {
+    fn a_network_is_current_once_its_separately_stored_settings_arrive() {
         let text = "{apiVersion: tartan.dev/v1alpha1, kind: ClusterNetwork, metadata: {name: default}, \
                     spec: {preset: calico}}";
         let Object::ClusterNetwork(mut network) = parse("n.yaml", text).unwrap().remove(0) else { panic!() };

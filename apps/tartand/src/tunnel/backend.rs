@@ -1,4 +1,4 @@
-//! The boundary to the threads that carry packets to other nodes and agree on keys with them: orders in, events out.
+//! The interface between the event loop and the tunnel thread, which forwards packets and negotiates keys.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,84 +10,81 @@ use tartan_tunnel::Drops;
 
 use crate::reply::Reply;
 
-/// What the threads report.
+/// An event that the tunnel thread reports to the event loop.
 #[allow(clippy::large_enum_variant, reason = "almost all are about peers")]
 #[derive(Debug)]
 pub enum TunnelEvent {
-    /// How the sleeve is.
+    /// The tunnel's status has changed.
     Status(TunnelStatus),
-    /// What is known of a peer.
+    /// A peer's status has changed.
     Peer(NodeId, PeerStatus),
-    /// A password is no longer in the file: the keys that the kernel has from an earlier agent must end.
+    /// A password was removed from the file, so the IPsec keys inherited from the previous agent must be retired.
     PasswordWithdrawn,
 }
 
-/// How the sleeve is.
+/// The status of this node's userspace tunnel (the sleeve).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TunnelStatus {
-    /// This node's end; None while it carries no packets.
+    /// This node's tunnel port and public key. `None` while the tunnel is not running.
     pub end: Option<SleeveEnd>,
-    /// Why it carries none, although it should.
+    /// The reason why the tunnel is not running although it is needed.
     pub failure: Option<String>,
-    /// Why the password file could not be used when it was last read.
+    /// The error of the latest read of the password file, if it failed.
     pub password_failure: Option<String>,
-    /// Why this node has no key, although it should encrypt.
+    /// The reason why the node's static key is unavailable although encryption needs it.
     pub key_failure: Option<String>,
 }
 
-/// What is known of a peer.
+/// The state of the tunnel's path to a peer, and of the keys shared with that peer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PeerStatus {
-    /// Which packets get to it through the sleeve.
+    /// Whether the peer answers through the tunnel, and the path MTU.
     pub path: PathState,
-    /// The percentage of round trips that fail on the straight path, if it works but is lossy.
+    /// The percentage of round trips that fail on the unrelayed path, if that path works but is lossy.
     pub loss: Option<u8>,
-    /// The node that passes them on, because it does not answer itself.
+    /// The node that relays packets to the peer, if the peer is not directly reachable.
     pub relay: Option<NodeId>,
-    /// The keys in use with it.
+    /// The keys in use with the peer.
     pub protection: Protection,
-    /// Why the last handshake with it failed.
+    /// The reason why the last handshake with the peer failed.
     pub failure: Option<Failure>,
 }
 
-/// What was counted since the agent has started.
+/// The tunnel's counters since the agent started.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TunnelCounters {
-    /// Handshakes.
     pub handshakes: Counters,
-    /// Packets and frames that were dropped.
+    /// The numbers of dropped packets and frames, by reason.
     pub drops: Drops,
 }
 
-/// What a test of this node's passwords found.
+/// The result of testing this node's passwords with its peers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PasswordTrial {
-    /// The file that has them.
     pub file: PathBuf,
-    /// What each peer said that can encrypt.
+    /// The result for each peer that supports encryption.
     pub peers: Vec<TrialReport>,
 }
 
-/// Where the threads report; returns false if nobody listens any more.
+/// The callback through which the tunnel thread reports events. It returns false if the agent has exited.
 pub type TunnelSink = Arc<dyn Fn(TunnelEvent) -> bool + Send + Sync>;
 
-/// The threads of the sleeve.
+/// The commands that the event loop sends to the tunnel thread.
 pub trait TunnelBackend: Send + Sync {
-    /// Takes over what the cluster's state calls for; None ends the sleeve.
+    /// Sets the userspace tunnel's desired configuration. `None` stops it.
     fn set(&self, setup: Option<SleeveSetup>);
 
-    /// The kernel has what a peer's [`Protection`] of this revision needs.
+    /// Confirms that the kernel has applied this revision of the peer's keys.
     fn confirm(&self, peer: NodeId, revision: u64);
 
-    /// Has the threads agree on new keys with a peer: the kernel has lost some.
+    /// Requests new keys with a peer, because the kernel has lost an IPsec key.
     fn renew(&self, peer: NodeId);
 
-    /// Confirms that inherited keys were ended after [`TunnelEvent::PasswordWithdrawn`].
+    /// Confirms that the inherited keys were retired after [`TunnelEvent::PasswordWithdrawn`].
     fn confirm_withdrawal(&self) {}
 
-    /// What was counted.
     fn counters(&self) -> TunnelCounters;
 
-    /// Reads the password file again, and tests each of its passwords with every peer that can encrypt. The keys in use stay.
+    /// Rereads the password file, and tests each password with every peer that can encrypt. Keys in use do not change.
     fn test_passwords(&self, reply: Reply<PasswordTrial>);
 }

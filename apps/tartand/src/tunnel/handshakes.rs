@@ -1,5 +1,5 @@
-//! What this node brings into handshakes. Keys take 40 ms of CPU and the cluster may not answer, so threads of their own see to
-//! it.
+//! Prepares this node's inputs to handshakes: the password keys, the cluster ID and the ciphers. Deriving keys takes 40
+//! ms of CPU and the cluster may be unreachable, so both run in background threads.
 
 use std::sync::Arc;
 use std::thread::{self, sleep};
@@ -14,19 +14,19 @@ use crate::cluster::ClusterBackend;
 use crate::credentials::password_keys;
 use crate::node::random;
 
-/// How long until a cluster that does not answer is asked again.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Interval between requests for the cluster ID while the cluster is unreachable.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What this node proves that it knows, and what it can do.
+/// The password keys with which this node authenticates in a cluster, and its IPsec capability.
 #[derive(Debug)]
 pub(super) struct Credentials {
     pub(super) cluster: ClusterId,
     pub(super) passwords: PasswordKeys,
-    /// The kernel can encrypt VXLAN.
+    /// True if the kernel can encrypt VXLAN with IPsec (ESP).
     pub(super) has_esp: bool,
 }
 
-/// Derives keys from the passwords, and hands them to `take`.
+/// Derives keys from the passwords in a new thread, and passes the result to `take`.
 pub(super) fn derive(
     file: PasswordFile,
     cluster: String,
@@ -42,8 +42,9 @@ pub(super) fn derive(
     });
 }
 
-/// Asks the cluster for its id until it answers, and hands it to `take`. If it has none, it gets the one that is known here.
-pub(super) fn ask_cluster(
+/// Requests the cluster ID in a new thread until that succeeds, and passes it to `take`. A cluster without an ID is
+/// assigned `known`, or else a random ID.
+pub(super) fn request_cluster_id(
     cluster: Arc<dyn ClusterBackend>,
     known: Option<String>,
     take: impl FnOnce(String) + Send + 'static,
@@ -55,12 +56,12 @@ pub(super) fn ask_cluster(
                 Ok(id) => return take(id),
                 Err(failure) => debug!("the cluster's id is not known yet: {failure}"),
             }
-            sleep(PAUSE);
+            sleep(RETRY_INTERVAL);
         }
     });
 }
 
-/// The ciphers that this node accepts for the sleeve.
+/// Returns the ciphers that this node accepts for the userspace tunnel.
 pub(super) fn ciphers(only: Option<Cipher>) -> Ciphers {
     only.map_or_else(|| Ciphers::automatic(has_aes_instructions()), Ciphers::only)
 }
@@ -79,7 +80,7 @@ fn new_id() -> String {
     format!("{:032x}", u128::from_be_bytes(bytes))
 }
 
-/// Whether the kernel encrypts by IPsec. Asking loads its modules.
+/// Returns true if the kernel supports IPsec encryption. The check loads the required kernel modules.
 fn has_esp() -> bool {
     let mut kernel = match Kernel::open(Marks::Node) {
         Ok(kernel) => kernel,
@@ -88,7 +89,7 @@ fn has_esp() -> bool {
             return false;
         }
     };
-    // Some kernels have no IPv6.
+    // One address family is enough, because some kernels have no IPv6.
     Family::ALL.into_iter().any(|family| match kernel.check_esp(family) {
         Ok(()) => true,
         Err(error) => {

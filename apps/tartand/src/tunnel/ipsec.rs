@@ -1,4 +1,4 @@
-//! IPsec with one peer: the kernel's keys follow what the two nodes have agreed on.
+//! Keeps the kernel's IPsec keys for a peer in step with the keys that the handshake has negotiated.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -8,18 +8,17 @@ use std::time::Duration;
 use tartan_dataplane::{EspDirection, EspKey, EspPeer, Row, Rows};
 use tartan_handshake::{Agreement, DirectionKeys, Protection};
 
-/// IPsec with one peer.
 #[derive(Debug)]
 pub(super) struct PeerIpsec {
     esp: EspPeer,
     /// This node's address and the peer's.
     ends: (IpAddr, IpAddr),
-    /// What it follows.
+    /// The negotiated keys that were last applied to `esp`.
     protection: Protection,
 }
 
 impl PeerIpsec {
-    /// Goes on with the keys that the kernel has from an earlier agent.
+    /// Creates the state, adopting any keys that the previous agent left in the kernel.
     pub(super) fn resume(ends: (IpAddr, IpAddr), observed: &Rows) -> PeerIpsec {
         let esp = EspPeer::resume(ends.0, ends.1, observed);
         PeerIpsec { esp, ends, protection: Protection::default() }
@@ -29,7 +28,7 @@ impl PeerIpsec {
         self.ends
     }
 
-    /// Follows what the two have agreed on. Until they have (revision 0), the kernel goes on with the keys that it has.
+    /// Applies newly negotiated keys. Before the first handshake (revision 0), the kernel keeps its existing keys.
     pub(super) fn follow(&mut self, protection: &Protection, now: Duration) {
         let before = mem::replace(&mut self.protection, protection.clone());
         let known: Vec<u32> =
@@ -53,7 +52,7 @@ impl PeerIpsec {
         }
     }
 
-    /// The peer is gone, or needs no encryption any more.
+    /// Retires all keys, for example because the peer was removed or no longer needs encryption.
     pub(super) fn stop(&mut self, now: Duration) {
         self.protection = Protection::default();
         self.esp.stop(now);
@@ -64,12 +63,12 @@ impl PeerIpsec {
         self.esp.agree(direction(&keys.receive), direction(&keys.send));
     }
 
-    /// Takes note of what the kernel has. Returns whether it has lost a key.
+    /// Records which keys the kernel has. Returns true if the kernel has lost a key.
     pub(super) fn observe(&mut self, observed: &Rows) -> bool {
         self.esp.observe(observed)
     }
 
-    /// Forgets old keys whose time has come.
+    /// Removes retired keys whose grace period has ended.
     pub(super) fn forget_old(&mut self, now: Duration) {
         self.esp.forget_old(now);
     }
@@ -78,12 +77,12 @@ impl PeerIpsec {
         self.esp.deadline()
     }
 
-    /// Whether VXLAN to the peer is encrypted.
+    /// Returns true if VXLAN traffic to the peer is encrypted.
     pub(super) fn encrypts(&self) -> bool {
-        self.esp.encrypts_by().is_some()
+        self.esp.outbound_spi().is_some()
     }
 
-    /// What the kernel has to have; nothing once the last key has gone.
+    /// Returns the desired IPsec states and policies: none once the last key is removed.
     pub(super) fn rows(&self, vxlan_ports: &BTreeSet<u16>) -> Vec<Row> {
         self.esp.rows(vxlan_ports)
     }

@@ -1,5 +1,5 @@
-//! Keeps the sleeve's peers and the keys with them: the cluster's state, handshakes and the time come in; peers, datagrams and
-//! reports go out.
+//! A state machine, without I/O, for the tunnel's peers and their keys. Its inputs are the desired setup, tunnel events
+//! and the time. Its outputs are the data path's peer table, handshake datagrams and status reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -15,52 +15,51 @@ use tartan_tunnel::{Event, TunnelPeer};
 
 use crate::tunnel::PeerStatus;
 
-/// How often failures of handshakes are looked at.
-const LOOK: Duration = Duration::from_secs(1);
+/// Delay before the handshake engine is checked for failures after it was active.
+const FAILURE_CHECK_DELAY: Duration = Duration::from_secs(1);
 
-/// The longest pause between calls to a peer that cannot call back.
-const HURRY: Duration = Duration::from_secs(5);
+/// Maximum interval between handshake attempts when NAT prevents the peer from starting a handshake itself.
+const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Keeps the peers.
+/// Tracks the tunnel's peers and drives the handshakes with them.
 #[derive(Debug)]
-pub(super) struct Keeper {
+pub(super) struct PeerSupervisor {
     setup: SleeveSetup,
-    /// None as long as there is no password, or nothing to encrypt.
+    /// The handshake engine. `None` until a network is encrypted and a password is available.
     engine: Option<Engine>,
-    /// The keys by which peers were first met.
+    /// Each peer's public key, pinned at first contact (trust on first use).
     pins: BTreeMap<NodeId, PublicKey>,
     peers: BTreeMap<NodeId, PeerStatus>,
-    /// The revision of a peer's protection that the kernel has.
+    /// For each peer, the revision of its keys that the kernel has applied.
     in_kernel: BTreeMap<NodeId, u64>,
-    /// Peers whose protection is not in place everywhere yet.
+    /// The peers whose latest keys are not yet installed in both the data path and the kernel.
     unconfirmed: BTreeSet<NodeId>,
-    /// Peers that something has changed of.
+    /// The peers whose status has changed since it was last reported.
     changed: BTreeSet<NodeId>,
-    /// Failures are looked at then.
-    look_at: Option<Moment>,
-    /// When to repeat unanswered calls that only this node can make.
-    hurry_at: Option<Moment>,
+    /// The time of the next check for failed handshakes.
+    check_at: Option<Moment>,
+    /// The time at which to repeat unanswered handshakes that only this node can start.
+    retry_at: Option<Moment>,
     work: Work,
 }
 
-/// What has to be done.
+/// The actions that the caller of [`PeerSupervisor::take_work`] must perform.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Work {
-    /// All peers, if the sleeve has to know something new. Then [`Keeper::carried`] has to be called.
+    /// The data path's new peer table, if changed. After installing it, call [`PeerSupervisor::confirm_peer_table`].
     pub(super) peers: Option<BTreeMap<NodeId, TunnelPeer>>,
-    /// Datagrams of handshakes.
+    /// The handshake datagrams to send.
     pub(super) datagrams: Vec<(SocketAddr, Vec<u8>)>,
-    /// What has changed of peers.
+    /// The peers whose status has changed, with the new status.
     pub(super) reports: Vec<(NodeId, PeerStatus)>,
-    /// A peer was met for the first time: its key has to be kept.
+    /// True if a new peer's public key was pinned, so that the pins must be saved.
     pub(super) has_new_pins: bool,
 }
 
-impl Keeper {
-    /// Begins with these peers, and the keys by which some were first met. All are reported: nothing holds any more that was
-    /// known of them.
-    pub(super) fn new(setup: SleeveSetup, pins: BTreeMap<NodeId, PublicKey>) -> Keeper {
-        let mut keeper = Keeper {
+impl PeerSupervisor {
+    /// Every peer's status is reported after creation, to replace any status from a previous supervisor.
+    pub(super) fn new(setup: SleeveSetup, pins: BTreeMap<NodeId, PublicKey>) -> PeerSupervisor {
+        let mut keeper = PeerSupervisor {
             changed: setup.peers.keys().copied().collect(),
             setup,
             engine: None,
@@ -68,11 +67,11 @@ impl Keeper {
             peers: BTreeMap::new(),
             in_kernel: BTreeMap::new(),
             unconfirmed: BTreeSet::new(),
-            look_at: None,
-            hurry_at: None,
+            check_at: None,
+            retry_at: None,
             work: Work::default(),
         };
-        keeper.renew_peers();
+        keeper.queue_peer_table();
         keeper
     }
 
@@ -84,7 +83,6 @@ impl Keeper {
         &self.pins
     }
 
-    /// Takes over what the cluster's state calls for.
     pub(super) fn set(&mut self, setup: SleeveSetup, now: Moment) {
         let before = mem::replace(&mut self.setup, setup);
         for gone in before.peers.keys().filter(|id| !self.setup.peers.contains_key(*id)) {
@@ -95,17 +93,17 @@ impl Keeper {
             }
         }
         self.configure(now);
-        self.renew_peers();
+        self.queue_peer_table();
     }
 
-    /// Shakes hands by these passwords from now on. The keys in use stay as long as their password does.
+    /// Replaces the passwords that handshakes use. Existing keys stay valid unless their password was removed.
     pub(super) fn set_passwords(&mut self, passwords: PasswordKeys, now: Moment) {
         if let Some(engine) = &mut self.engine {
             engine.set_passwords(passwords, now);
         }
     }
 
-    /// Begins to shake hands. The seed has to be random.
+    /// Starts a new handshake engine, and discards all existing keys. `seed` must be random.
     pub(super) fn begin(&mut self, config: Config, seed: [u8; 32], now: Moment) {
         self.engine = Some(Engine::new(config, self.pins.clone(), seed, now));
         self.in_kernel.clear();
@@ -115,10 +113,10 @@ impl Keeper {
             self.changed.insert(*id);
         }
         self.configure(now);
-        self.renew_peers();
+        self.queue_peer_table();
     }
 
-    /// Agrees on new keys with a peer.
+    /// Starts negotiating new keys with a peer.
     pub(super) fn renew(&mut self, peer: &NodeId, now: Moment) {
         if let Some(engine) = &mut self.engine {
             engine.renew(peer, now);
@@ -129,13 +127,13 @@ impl Keeper {
         self.engine.is_some()
     }
 
-    /// Takes in what the sleeve reports.
+    /// Handles an event from the tunnel's data path.
     pub(super) fn receive(&mut self, event: Event, now: Moment) {
         match event {
             Event::Handshake(from, datagram) => {
                 if let Some(engine) = &mut self.engine {
                     engine.receive(from, &datagram, now);
-                    self.look_at.get_or_insert(now + LOOK);
+                    self.check_at.get_or_insert(now + FAILURE_CHECK_DELAY);
                 }
             }
             Event::Alive(peer) => {
@@ -147,10 +145,11 @@ impl Keeper {
             }
             Event::Silent(peer) => {
                 self.note(peer, |status| status.path.fault = Some(PathFault::NoAnswer));
-                // The peer may have restarted and lost its keys, and it cannot call a node behind NAT.
-                if self.must_call(&peer) {
+                // The peer may have restarted and lost its keys, and this node's NAT keeps it from starting a
+                // handshake.
+                if self.must_initiate(&peer) {
                     self.renew(&peer, now);
-                    self.hurry_at.get_or_insert(now + HURRY);
+                    self.retry_at.get_or_insert(now + MAX_RETRY_INTERVAL);
                 }
             }
             Event::PathMtu(peer, size) => {
@@ -162,7 +161,7 @@ impl Keeper {
     }
 
     /// Returns true if only this node can begin a handshake with a peer, and the peer does not answer.
-    fn must_call(&self, id: &NodeId) -> bool {
+    fn must_initiate(&self, id: &NodeId) -> bool {
         let is_silent = self.peers.get(id).is_some_and(|status| status.path.fault.is_some());
         is_silent && self.setup.peers.get(id).is_some_and(|peer| peer.needs_keepalive && !peer.is_hidden)
     }
@@ -174,21 +173,21 @@ impl Keeper {
         }
     }
 
-    /// The kernel has what this revision of a peer's protection needs.
+    /// Records that the kernel has applied this revision of the peer's keys.
     pub(super) fn confirm(&mut self, peer: NodeId, revision: u64, now: Moment) {
         self.in_kernel.insert(peer, revision);
         self.apply(now);
     }
 
-    /// The sleeve has the last peers that [`Keeper::take_work`] gave.
-    pub(super) fn carried(&mut self, now: Moment) {
+    /// Records that the data path has installed the latest peer table from [`PeerSupervisor::take_work`].
+    pub(super) fn confirm_peer_table(&mut self, now: Moment) {
         self.apply(now);
     }
 
-    /// Tells the engine which protections are in place everywhere.
+    /// Confirms to the handshake engine each key that the data path and, for VXLAN peers, the kernel have installed.
     fn apply(&mut self, now: Moment) {
         let Some(engine) = &mut self.engine else { return };
-        // What was not handed over yet has to wait.
+        // Confirm nothing while a new peer table is still waiting to be passed to the data path.
         if self.work.peers.is_some() {
             return;
         }
@@ -203,31 +202,32 @@ impl Keeper {
         }
     }
 
-    /// Does what is due.
+    /// Runs expired timers.
     pub(super) fn tick(&mut self, now: Moment) {
-        if self.hurry_at.take_if(|at| *at <= now).is_some() && self.peers.keys().any(|id| self.must_call(id))
+        if self.retry_at.take_if(|at| *at <= now).is_some()
+            && self.peers.keys().any(|id| self.must_initiate(id))
         {
             self.engine.iter_mut().for_each(|engine| engine.hurry(now));
-            self.hurry_at = Some(now + HURRY);
+            self.retry_at = Some(now + MAX_RETRY_INTERVAL);
         }
         let Some(engine) = &mut self.engine else { return };
         if engine.due(now).is_some_and(|due| due <= now) {
             engine.tick(now);
-            self.look_at.get_or_insert(now + LOOK);
+            self.check_at.get_or_insert(now + FAILURE_CHECK_DELAY);
         }
-        if self.look_at.is_some_and(|at| at <= now) {
-            self.look_at = None;
+        if self.check_at.is_some_and(|at| at <= now) {
+            self.check_at = None;
             self.note_failures();
         }
     }
 
-    /// When [`Keeper::tick`] is due.
+    /// Returns the time at which [`PeerSupervisor::tick`] must next be called.
     pub(super) fn due(&self, now: Moment) -> Option<Moment> {
         let engine = self.engine.as_ref().and_then(|engine| engine.due(now));
-        engine.into_iter().chain(self.look_at).chain(self.hurry_at).min()
+        engine.into_iter().chain(self.check_at).chain(self.retry_at).min()
     }
 
-    /// Returns what has to be done, if there is anything.
+    /// Takes the pending actions, or returns `None` if there are none.
     pub(super) fn take_work(&mut self) -> Option<Work> {
         let outputs = self.engine.as_mut().map(Engine::take_outputs).unwrap_or_default();
         let mut is_protected = false;
@@ -242,7 +242,7 @@ impl Keeper {
             }
         }
         if is_protected {
-            self.renew_peers();
+            self.queue_peer_table();
         }
         let changed = mem::take(&mut self.changed).into_iter();
         let changed = changed.filter(|id| self.setup.peers.contains_key(id));
@@ -255,19 +255,18 @@ impl Keeper {
         self.engine.as_ref().map(Engine::counters).unwrap_or_default()
     }
 
-    /// Begins to test all passwords with all peers.
     pub(super) fn test_passwords(&mut self) {
         if let Some(engine) = &mut self.engine {
             engine.test_passwords();
         }
     }
 
-    /// What the test found; None while it goes on.
+    /// Returns the results of the password test, or `None` while it is still running.
     pub(super) fn password_test(&self) -> Option<Vec<TrialReport>> {
         self.engine.as_ref()?.password_test()
     }
 
-    /// Takes over how a peer is protected. Returns whether it is still there.
+    /// Copies a peer's new keys from the handshake engine. Returns false if the peer is no longer in the setup.
     fn protect(&mut self, peer: NodeId) -> bool {
         if !self.setup.peers.contains_key(&peer) {
             return false;
@@ -276,11 +275,11 @@ impl Keeper {
         self.peers.entry(peer).or_default().protection = protection.unwrap_or_default();
         self.unconfirmed.insert(peer);
         self.changed.insert(peer);
-        self.look_at.get_or_insert(Moment::ZERO);
+        self.check_at.get_or_insert(Moment::ZERO);
         true
     }
 
-    /// Has the engine know the peers that can encrypt.
+    /// Configures the handshake engine with the peers that have published a public key.
     fn configure(&mut self, now: Moment) {
         let Some(engine) = &mut self.engine else { return };
         for (id, peer) in &self.setup.peers {
@@ -304,8 +303,8 @@ impl Keeper {
         }
     }
 
-    /// Has the sleeve take over all peers.
-    pub(super) fn renew_peers(&mut self) {
+    /// Queues a complete new peer table for the data path.
+    pub(super) fn queue_peer_table(&mut self) {
         let peer = |(id, peer): (&NodeId, &SleevePeer)| {
             let protection = self.peers.get(id).map(|status| &status.protection);
             (*id, tunnel_peer(peer, self.setup.encryption, protection))
@@ -330,7 +329,7 @@ fn tunnel_peer(peer: &SleevePeer, encryption: Encryption, protection: Option<&Pr
         keys: send.map(|agreement| agreement.keys.clone()),
         old_keys: accept.map(|agreement| agreement.keys.clone()),
         cipher: send.map_or(Cipher::Aes256Gcm, |agreement| agreement.cipher),
-        // Not only once both have agreed to refuse plain frames: without keys there would be no encryption.
+        // Do not wait for a handshake to require encryption, or frames would be sent unencrypted until keys exist.
         requires_sealing: encryption == Encryption::Required,
     }
 }
@@ -352,17 +351,17 @@ mod tests {
         format!("192.0.2.{}:8473", end + 1).parse().unwrap()
     }
 
-    /// Two nodes with one password, and what each has in its sleeve.
+    /// Two nodes that share a password, and the peer table in each node's data path.
     struct Ends {
-        keepers: [Keeper; 2],
+        keepers: [PeerSupervisor; 2],
         peers: [BTreeMap<NodeId, TunnelPeer>; 2],
-        /// The revision that each has reported last.
+        /// The latest key revision that each node has reported.
         revisions: [u64; 2],
         now: Moment,
     }
 
     impl Ends {
-        /// The first waits for its kernel where `is_on_vxlan`.
+        /// If `is_on_vxlan` is true, the first node waits for its kernel to confirm new keys.
         fn new(encryption: Encryption, is_on_vxlan: bool) -> Ends {
             let identities = [1, 2].map(|byte| Identity::new([byte; 32]));
             let cluster = "example".parse().unwrap();
@@ -389,7 +388,7 @@ mod tests {
                 let addresses = vec![address(end).ip()];
                 let has_segment = false;
                 let setup = SleeveSetup { encryption, addresses, mtu: Mtu::ETHERNET, peers, has_segment };
-                let mut keeper = Keeper::new(setup, BTreeMap::new());
+                let mut keeper = PeerSupervisor::new(setup, BTreeMap::new());
                 let config = Config {
                     node: id(end),
                     identity: identities[end].clone(),
@@ -406,7 +405,7 @@ mod tests {
             Ends { keepers, peers: Default::default(), revisions: [0; 2], now: Moment::from_secs(1) }
         }
 
-        /// Lets five seconds pass.
+        /// Runs both nodes for five seconds of simulated time.
         fn run(&mut self) {
             for _ in 0..500 {
                 self.now += STEP;
@@ -415,7 +414,7 @@ mod tests {
                     while let Some(work) = self.keepers[end].take_work() {
                         if let Some(peers) = work.peers {
                             self.peers[end] = peers;
-                            self.keepers[end].carried(self.now);
+                            self.keepers[end].confirm_peer_table(self.now);
                         }
                         for (_, status) in work.reports {
                             self.revisions[end] = status.protection.revision;
@@ -430,7 +429,7 @@ mod tests {
             }
         }
 
-        /// Has the first end's kernel follow until it has all.
+        /// Simulates the first node's kernel confirming each new revision, until the keys are stable.
         fn confirm(&mut self) {
             for _ in 0..3 {
                 self.keepers[0].confirm(id(1), self.revisions[0], self.now);
@@ -438,14 +437,14 @@ mod tests {
             }
         }
 
-        /// An end hears that no network is encrypted any more.
+        /// Turns encryption off on one node, and runs both nodes.
         fn end_encryption(&mut self, end: usize) {
             let setup = SleeveSetup { encryption: Encryption::Off, ..self.keepers[end].setup().clone() };
             self.keepers[end].set(setup, self.now);
             self.run();
         }
 
-        /// What an end has of the other.
+        /// Returns the entry for the other node in the peer table of node `end`.
         fn peer(&self, end: usize) -> &TunnelPeer {
             &self.peers[end][&id(1 - end)]
         }
@@ -462,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_sealed_before_the_kernel_has_the_keys() {
+    fn peer_does_not_encrypt_until_the_kernel_has_the_keys() {
         let mut ends = Ends::new(Encryption::Required, true);
         ends.run();
         assert_eq!(ends.peer(1).keys, None);
@@ -472,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_stay_sealed_until_the_other_end_takes_plain_ones() {
+    fn frames_stay_encrypted_until_the_peer_accepts_unencrypted_ones() {
         let mut ends = Ends::new(Encryption::Required, true);
         ends.run();
         ends.confirm();
@@ -480,13 +479,13 @@ mod tests {
         assert!(ends.peer(1).keys.is_some() && !ends.peer(1).requires_sealing);
         ends.end_encryption(0);
         assert_eq!(ends.peer(0).keys, None);
-        assert!(ends.peer(1).keys.is_some(), "the kernel of the other one may still refuse plain packets");
+        assert!(ends.peer(1).keys.is_some(), "the peer's kernel may still drop unencrypted packets");
         ends.confirm();
         assert_eq!(ends.peer(1).keys, None);
     }
 
     #[test]
-    fn the_ways_that_the_sleeve_finds_are_reported() {
+    fn path_events_update_the_peer_status() {
         let mut ends = Ends::new(Encryption::Off, false);
         let keeper = &mut ends.keepers[0];
         keeper.take_work();

@@ -1,7 +1,8 @@
-//! The sleeve and encryption: has the tunnel's threads know the cluster, and takes over what they find out.
+//! The agent's component for the sleeve (the userspace UDP tunnel) and for encryption.
 //!
-//! [`TunnelThread`] carries packets and agrees on keys. It goes on while the event loop is busy, and begins before it. This
-//! component tells it what the cluster's state calls for, and puts the keys of IPsec into the kernel.
+//! [`TunnelThread`] forwards packets and negotiates keys. It starts before the event loop, and keeps running while the
+//! loop is busy. This component sends it the desired configuration, handles its events, and installs IPsec keys in the
+//! kernel.
 
 mod backend;
 mod files;
@@ -33,33 +34,33 @@ use crate::kernel::{KernelSync, KernelView, NodeKernel, RowOwner};
 use crate::state::NodeState;
 use ipsec::PeerIpsec;
 
-/// How long packets that were encrypted may be on their way after encryption was switched off, and peers may need to hear of it.
-const FAREWELL: Duration = Duration::from_secs(15);
-/// How long after changes in the kernel its keys are looked at.
-const LOOK: Duration = Duration::from_secs(1);
+/// How long an unneeded tunnel keeps running, so that packets in flight arrive and peers learn of the change.
+const SHUTDOWN_DELAY: Duration = Duration::from_secs(15);
+/// Delay between a kernel notification and the check for lost IPsec keys.
+const KEY_CHECK_DELAY: Duration = Duration::from_secs(1);
 
-/// The tunnel's threads as the event loop knows them.
+/// The event loop's side of the tunnel.
 pub(crate) struct Tunnel {
     backend: Arc<dyn TunnelBackend>,
-    /// What the threads were told last.
+    /// The setup that was last sent to the tunnel thread.
     setup: Option<SleeveSetup>,
-    /// They were told something. Before, they go on with what an earlier agent knew.
-    is_told: bool,
-    /// Something was decided anew that the setup may depend on.
+    /// True once a setup was sent. Until then, the tunnel thread uses the setup that the previous agent saved.
+    has_sent_setup: bool,
+    /// True if desired state that the tunnel's setup may depend on has changed.
     is_stale: bool,
-    /// All is known that the setup and the kernel's keys depend on.
+    /// True if the cluster's state, the uplink and the kernel's state are all known, so that the setup can be computed.
     is_ready: bool,
-    /// A password was withdrawn, and the keys of an earlier agent have not been ended yet.
+    /// True if a password was withdrawn, and the IPsec keys inherited from the previous agent are not retired yet.
     ends_inherited_keys: bool,
     status: TunnelStatus,
     peers: BTreeMap<NodeId, Peer>,
-    /// Peers whose rows have to follow.
+    /// The peers whose IPsec states and policies must be recomputed.
     changed: BTreeSet<NodeId>,
     vxlan_ports: BTreeSet<u16>,
-    /// The sleeve ends then: nothing needs it any more.
+    /// The time at which the tunnel stops, if it is no longer needed.
     end_at: Option<Instant>,
-    /// When to look whether the kernel has lost keys, and its notices when that was last done.
-    look_at: Option<Instant>,
+    /// The time of the next check for lost IPsec keys, and the count of kernel notifications at the last check.
+    check_at: Option<Instant>,
     notices: u64,
     start: Instant,
 }
@@ -68,9 +69,9 @@ pub(crate) struct Tunnel {
 struct Peer {
     status: PeerStatus,
     ipsec: Option<PeerIpsec>,
-    /// Why the kernel does not take what IPsec needs.
+    /// The reason why the kernel rejected one of this peer's IPsec states or policies.
     kernel_failure: Option<String>,
-    /// The threads may wait until the kernel has the keys, and the state does not know of them.
+    /// True if the peer's keys have changed and are not yet reported to the tunnel thread and the rest of the agent.
     is_unsettled: bool,
 }
 
@@ -79,7 +80,7 @@ impl Tunnel {
         Tunnel {
             backend,
             setup: None,
-            is_told: false,
+            has_sent_setup: false,
             is_stale: true,
             is_ready: false,
             ends_inherited_keys: false,
@@ -88,13 +89,13 @@ impl Tunnel {
             changed: BTreeSet::new(),
             vxlan_ports: BTreeSet::new(),
             end_at: None,
-            look_at: None,
+            check_at: None,
             notices: 0,
             start: now,
         }
     }
 
-    /// Takes in what the threads report.
+    /// Handles an event from the tunnel thread.
     pub(crate) fn handle(&mut self, event: TunnelEvent, state: &mut NodeState) {
         match event {
             TunnelEvent::Status(status) => {
@@ -102,7 +103,7 @@ impl Tunnel {
                 self.status = status;
             }
             TunnelEvent::Peer(id, status) => {
-                // Both are the same datagrams: where the peer itself does not answer, another node may pass them on.
+                // Both paths use the tunnel, but the relay path also works if only another node can reach the peer.
                 let straight = PathState {
                     fault: status.path.fault.or(status.loss.map(PathFault::Loss)),
                     ..status.path
@@ -120,12 +121,12 @@ impl Tunnel {
         }
     }
 
-    /// Notes that something was decided anew.
+    /// Marks the tunnel's setup as stale if it may depend on `scope`, a recomputed part of the desired state.
     pub(crate) fn note(&mut self, scope: &Scope) {
         self.is_stale |= matches!(scope, Scope::Node | Scope::Network(_) | Scope::Peer(_));
     }
 
-    /// Has the threads do what the cluster's state calls for, and the kernel have the keys of IPsec.
+    /// Sends the desired setup to the tunnel thread, and sets the kernel's desired IPsec states and policies.
     pub(crate) fn set_desired<K: NodeKernel>(
         &mut self,
         world: &World,
@@ -134,16 +135,16 @@ impl Tunnel {
     ) {
         if kernel.is_cleared() {
             self.is_ready = false;
-            self.order(None, kernel);
+            self.send_setup(None, kernel);
             return;
         }
-        // Until all of it is known, the threads and the kernel go on with what an earlier agent knew.
+        // Until all inputs are known, the tunnel thread and the kernel keep the previous agent's configuration.
         self.is_ready = world.local.in_sync() && world.local.uplink().is_some() && !kernel.view().is_stale();
         if !self.is_ready {
             return;
         }
         if mem::take(&mut self.is_stale) || self.end_at.is_some_and(|at| now >= at) {
-            self.order_wanted(world, kernel, now);
+            self.send_desired_setup(world, kernel, now);
             self.begin_ipsec(world.networks.vxlan_ports(), &kernel.view().observed().rows);
         }
         let moment = now.duration_since(self.start);
@@ -172,25 +173,24 @@ impl Tunnel {
         }
     }
 
-    /// Has the threads do what the cluster's state calls for. They tell peers when encryption ends, and these send plain packets at
-    /// once. So it stays required until the kernel has given up its rules against them.
-    fn order_wanted<K: NodeKernel>(&mut self, world: &World, kernel: &mut KernelSync<K>, now: Instant) {
+    /// Sends the desired setup to the tunnel thread. Encryption stays required until the kernel's rules that drop
+    /// unencrypted packets are removed, because peers send such packets as soon as they learn that encryption is off.
+    fn send_desired_setup<K: NodeKernel>(&mut self, world: &World, kernel: &mut KernelSync<K>, now: Instant) {
         let setup = self.setup_of(world, now);
         let held = if kernel.view().refuses_plain() { Encryption::Required } else { Encryption::Off };
         let setup = setup.map(|setup| SleeveSetup { encryption: setup.encryption.max(held), ..setup });
-        self.order(setup, kernel);
+        self.send_setup(setup, kernel);
     }
 
-    /// Whether the threads were told to require encryption, and need not any more.
-    fn requires_too_much(&self, world: &World, kernel: &KernelView) -> bool {
-        let told = self.setup.as_ref().map(|setup| setup.encryption);
-        told == Some(Encryption::Required)
+    /// Returns true if the tunnel thread still requires encryption, although neither a network nor a kernel rule does.
+    fn can_relax_encryption(&self, world: &World, kernel: &KernelView) -> bool {
+        let sent = self.setup.as_ref().map(|setup| setup.encryption);
+        sent == Some(Encryption::Required)
             && world.networks.encryption() != Encryption::Required
             && !kernel.refuses_plain()
     }
 
-    /// What the threads have to do. When nothing needs them any more they go on for a while without encrypting, so that no
-    /// packet is lost.
+    /// Returns the desired setup. An unneeded tunnel keeps running unencrypted for a short time, to avoid packet loss.
     fn setup_of(&mut self, world: &World, now: Instant) -> Option<SleeveSetup> {
         let wanted = query::sleeve_setup(world);
         if wanted.is_some() {
@@ -198,18 +198,18 @@ impl Tunnel {
             return wanted;
         }
         let last = self.setup.as_ref()?;
-        let end_at = *self.end_at.get_or_insert(now + FAREWELL);
+        let end_at = *self.end_at.get_or_insert(now + SHUTDOWN_DELAY);
         if now >= end_at {
             self.end_at = None;
             return None;
         }
-        // The kernel gives up the segment's device at once.
+        // Clear `has_segment` now, because the layer 2 segment's device is removed from the kernel at once.
         Some(SleeveSetup { encryption: Encryption::Off, has_segment: false, ..last.clone() })
     }
 
-    fn order<K: NodeKernel>(&mut self, setup: Option<SleeveSetup>, kernel: &mut KernelSync<K>) {
-        if setup != self.setup || !mem::replace(&mut self.is_told, true) {
-            // The threads make their devices before the state knows that the sleeve runs.
+    fn send_setup<K: NodeKernel>(&mut self, setup: Option<SleeveSetup>, kernel: &mut KernelSync<K>) {
+        if setup != self.setup || !mem::replace(&mut self.has_sent_setup, true) {
+            // Keep the reconciler from deleting devices that the tunnel thread has created but not yet reported.
             let has_segment = setup.as_ref().is_some_and(|setup| setup.has_segment);
             let devices = setup.iter().map(|_| IfName::SLEEVE);
             kernel.expect_links(devices.chain(has_segment.then_some(IfName::SEGMENT)).collect());
@@ -218,7 +218,7 @@ impl Tunnel {
         }
     }
 
-    /// Begins IPsec where it is possible, with the keys that the kernel has from an earlier agent.
+    /// Sets up IPsec for each peer that supports it, adopting any keys that the previous agent left in the kernel.
     fn begin_ipsec(&mut self, vxlan_ports: BTreeSet<u16>, observed: &Rows) {
         for (id, peer) in self.setup.iter().flat_map(|setup| &setup.peers) {
             let Some(ends) = peer.ipsec_from.map(|local| (local, peer.address.ip())) else { continue };
@@ -235,24 +235,24 @@ impl Tunnel {
         self.changed.extend(self.peers.keys().filter(|id| has_other_ports || !is_known(id)));
     }
 
-    /// Tells the threads which keys the kernel has, and the state how packets to peers are encrypted.
+    /// Confirms the installed IPsec keys to the tunnel thread, and reports each peer's encryption status.
     pub(crate) fn settle<K: NodeKernel>(
         &mut self,
         state: &mut NodeState,
         kernel: &mut KernelSync<K>,
         now: Instant,
     ) {
-        if self.is_ready && self.requires_too_much(state.world(), kernel.view()) {
-            self.order_wanted(state.world(), kernel, now);
+        if self.is_ready && self.can_relax_encryption(state.world(), kernel.view()) {
+            self.send_desired_setup(state.world(), kernel, now);
         }
         let notices = kernel.view().counters().notices;
-        let is_due = self.look_at.is_some_and(|at| now >= at);
+        let is_due = self.check_at.is_some_and(|at| now >= at);
         if is_due {
-            (self.look_at, self.notices) = (None, notices);
+            (self.check_at, self.notices) = (None, notices);
         } else if notices != self.notices && self.peers.values().any(|peer| peer.ipsec.is_some()) {
-            self.look_at.get_or_insert(now + LOOK);
+            self.check_at.get_or_insert(now + KEY_CHECK_DELAY);
         }
-        // Of those that have changed since, the kernel does not know yet what it needs.
+        // Skip the peers in `changed`, because the kernel has not been sent their new IPsec states yet.
         let is_settling =
             |(id, peer): &(&NodeId, &mut Peer)| (is_due || peer.is_unsettled) && !self.changed.contains(*id);
         for (id, peer) in self.peers.iter_mut().filter(is_settling) {
@@ -263,11 +263,11 @@ impl Tunnel {
                     self.backend.renew(*id);
                 }
                 if has_lost_keys || peer.is_unsettled {
-                    // Without the keys that the kernel has: it must not get one twice.
+                    // Omit the keys that the kernel already has: a key must never be installed twice.
                     kernel.set_rows(owner.clone(), ipsec.rows(&self.vxlan_ports));
                 }
             }
-            let missing = kernel.view().missing_of(&owner);
+            let missing = kernel.view().owner_out_of_sync(&owner);
             if missing.iter().any(|row| row.reason.is_none()) {
                 continue;
             }
@@ -275,52 +275,50 @@ impl Tunnel {
             if mem::take(&mut peer.is_unsettled) {
                 self.backend.confirm(*id, peer.status.protection.revision);
             }
-            state.apply(Update::PeerEncryption(*id, peer.seal()));
+            state.apply(Update::PeerEncryption(*id, peer.encryption()));
         }
     }
 
-    /// When the event loop has to tick for the tunnel.
+    /// Returns the time at which the event loop must next run for this component.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let keys = self.peers.values().filter_map(Peer::deadline).min().map(|at| self.start + at);
-        // Before all is known, only an event helps.
+        // These deadlines count only while `is_ready` is true. Until then, `set_desired` would not act on them.
         let decided = [self.end_at, keys].into_iter().flatten().filter(|_| self.is_ready);
-        decided.chain(self.look_at).min()
+        decided.chain(self.check_at).min()
     }
 
-    /// How the sleeve is.
     pub(crate) fn status(&self) -> &TunnelStatus {
         &self.status
     }
 
-    /// The node that passes packets on to a peer, if one does.
+    /// Returns the node that relays packets to `peer`, if any.
     pub(crate) fn relay_of(&self, peer: &NodeId) -> Option<NodeId> {
         self.peers.get(peer)?.status.relay
     }
 
-    /// Why the last handshake with a peer failed, if it did.
+    /// Returns the reason why the last handshake with `peer` failed, if it did.
     pub(crate) fn failure_with(&self, peer: &NodeId) -> Option<Failure> {
         self.peers.get(peer)?.status.failure
     }
 
-    /// What was counted.
     pub(crate) fn counters(&self) -> TunnelCounters {
         self.backend.counters()
     }
 
-    /// The threads, for questions that they answer themselves.
+    /// Returns the tunnel backend, for requests that the tunnel thread answers directly.
     pub(crate) fn backend(&self) -> Arc<dyn TunnelBackend> {
         self.backend.clone()
     }
 
-    /// What the kernel has to have for IPsec.
-    pub(crate) fn planned(&self) -> impl Iterator<Item = Row> + '_ {
+    /// Returns the desired IPsec states and policies for all peers.
+    pub(crate) fn desired_rows(&self) -> impl Iterator<Item = Row> + '_ {
         let all = self.peers.values().filter_map(|peer| peer.ipsec.as_ref());
         all.flat_map(|ipsec| ipsec.rows(&self.vxlan_ports))
     }
 }
 
 impl Peer {
-    /// Follows what the two have agreed on, and returns what the kernel has to have.
+    /// Applies the keys negotiated with the peer, and returns the desired IPsec states and policies.
     fn follow(&mut self, vxlan_ports: &BTreeSet<u16>, now: Duration) -> Vec<Row> {
         let Some(ipsec) = &mut self.ipsec else { return Vec::new() };
         ipsec.follow(&self.status.protection, now);
@@ -328,7 +326,7 @@ impl Peer {
         ipsec.rows(vxlan_ports)
     }
 
-    /// Has the kernel forget the keys, once the last packets have arrived.
+    /// Schedules the removal of the peer's IPsec keys, after a delay for packets in flight.
     fn end(&mut self, now: Duration) {
         self.status = PeerStatus::default();
         if let Some(ipsec) = &mut self.ipsec {
@@ -340,8 +338,8 @@ impl Peer {
         self.ipsec.as_ref()?.deadline()
     }
 
-    /// How packets to it are encrypted; None if nothing was tried.
-    fn seal(&self) -> Option<PeerEncryption> {
+    /// Returns how packets to the peer are encrypted, or `None` if no handshake has completed or failed.
+    fn encryption(&self) -> Option<PeerEncryption> {
         let PeerStatus { protection, failure, .. } = &self.status;
         let is_encrypted = self.ipsec.as_ref().is_some_and(PeerIpsec::encrypts);
         let no_ipsec = match (&protection.send, &self.ipsec) {

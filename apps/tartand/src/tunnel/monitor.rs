@@ -1,4 +1,4 @@
-//! The conditions and metrics of the sleeve and of encryption.
+//! The conditions and metrics of the userspace tunnel and of encryption.
 
 use tartan_decide::{ProbeSummary, World, query};
 use tartan_handshake::Counters;
@@ -61,7 +61,7 @@ impl Monitored for Tunnel {
     }
 }
 
-/// Reports why the sleeve does not run or cannot encrypt. The node is unhealthy only if that cuts it off.
+/// Reports why the tunnel is down or cannot encrypt. The node is unhealthy only if required encryption is impossible.
 fn sleeve_failures(world: &World, status: &TunnelStatus, out: &mut Conditions) {
     let has_password = status.end.is_some_and(|end| end.key.is_some());
     let is_cut_off = world.networks.encryption() == Encryption::Required && !has_password;
@@ -86,7 +86,7 @@ fn sleeve_failures(world: &World, status: &TunnelStatus, out: &mut Conditions) {
     }
 }
 
-/// Reports the peers whose encrypted traffic takes the sleeve, which carries nothing while an agent is down.
+/// Reports peers for which IPsec is unusable. They use the userspace tunnel, which stops while an agent is down.
 fn unusable_ipsec(world: &World) -> Option<Report> {
     let mut peers =
         world.peers.iter().filter_map(|peer| Some((&peer.name, query::ipsec_failure(world, peer)?)));
@@ -102,7 +102,7 @@ fn unusable_ipsec(world: &World) -> Option<Report> {
     Some(Report::new(Code::IpsecUnusable, message).counting(1 + more))
 }
 
-/// Names every peer whose traffic is not encrypted although encryption is preferred. The first ones get a reason.
+/// Reports every peer whose traffic is unencrypted although encryption is preferred. The first few include a reason.
 fn unencrypted_peers(world: &World, out: &mut Conditions) {
     let mut peers =
         world.peers.iter().filter_map(|peer| Some((&peer.name, query::sent_in_the_clear(world, peer)?)));

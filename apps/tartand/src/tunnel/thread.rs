@@ -1,4 +1,4 @@
-//! The thread that joins the sleeve's data path, the handshakes and the password file.
+//! The tunnel thread, which coordinates the data path, the handshakes and the password file.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,10 +14,10 @@ use crate::reply::Reply;
 use crate::tunnel::worker::{Input, TunnelConfig, Worker};
 use crate::tunnel::{PasswordTrial, TunnelBackend, TunnelCounters, TunnelSink};
 
-/// The most inputs that are taken in before peers learn of them.
+/// Maximum number of further inputs that are handled in one batch, before their results are sent out.
 const BATCH: usize = 256;
 
-/// Runs the sleeve. It ends when this is dropped; the device and its routes stay.
+/// The handle of the tunnel thread. Dropping it stops the thread, but keeps the TUN device and routes.
 pub struct TunnelThread {
     inputs: Sender<Input>,
     counters: Arc<Mutex<TunnelCounters>>,
@@ -25,10 +25,10 @@ pub struct TunnelThread {
 }
 
 impl TunnelThread {
-    /// Starts the thread. If an earlier agent had a sleeve, packets pass when this returns.
+    /// Starts the thread. If the previous agent ran the tunnel, packets are forwarded again by the time this returns.
     ///
     /// # Errors
-    /// When there is no thread to be had.
+    /// Fails if the thread cannot be spawned.
     pub fn start(config: TunnelConfig, sink: TunnelSink) -> anyhow::Result<TunnelThread> {
         let (inputs, received) = channel();
         let counters = Arc::default();
@@ -40,7 +40,7 @@ impl TunnelThread {
         Ok(TunnelThread { inputs, counters, thread })
     }
 
-    /// Has the thread know the cluster, whose id goes into keys.
+    /// Passes the cluster backend to the thread, which needs the cluster ID to derive keys.
     pub fn join(&self, cluster: Arc<dyn ClusterBackend>) {
         self.send(Input::Join(cluster));
     }
@@ -80,7 +80,7 @@ impl TunnelBackend for TunnelThread {
 
 impl Drop for TunnelThread {
     fn drop(&mut self) {
-        // It has ended already only if it has panicked, which shows next.
+        // Sending fails only if the thread has panicked, which `join` reports below.
         let _ = self.inputs.send(Input::End);
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
             error!("the sleeve tunnel's thread panicked");

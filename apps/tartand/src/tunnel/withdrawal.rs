@@ -1,7 +1,7 @@
-//! Notices that a password was withdrawn, also while no agent ran.
+//! Detects that a password was removed from the password file, even if that happened while the agent was stopped.
 //!
-//! The kernel keeps IPsec keys across a restart of the agent, and nothing tells which password they came from. If a password is
-//! gone, the keys that no new handshake has replaced must go, too.
+//! IPsec keys stay in the kernel across an agent restart, with no record of the password that they came from. When a
+//! password is removed, all keys that no new handshake has replaced must therefore be removed too.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,12 +10,12 @@ use serde::{Deserialize, Serialize};
 use tartan_dataplane::LINGER;
 use tartan_handshake::{Moment, PasswordKeys};
 
-/// How long peers have to agree on new keys before the old ones end.
+/// How long peers have to negotiate new keys before the old keys are retired.
 const GRACE: Duration = Duration::from_secs(5);
-/// Separates fingerprints from every key that is derived from the same passwords.
+/// The salt that makes fingerprints differ from every key derived from the same passwords.
 const SALT: &[u8; 32] = b"tartan password fingerprint, v1.";
 
-/// The passwords that the kernel's keys may come from.
+/// Fingerprints of all passwords from which the kernel's IPsec keys may have been derived.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct UsedPasswords {
@@ -23,16 +23,16 @@ pub(super) struct UsedPasswords {
     /// The fingerprints of the passwords that are in the file now.
     #[serde(skip)]
     current: BTreeSet<u64>,
-    /// When the keys of a withdrawn password are to be ended.
+    /// The time at which the keys of a withdrawn password must be retired.
     #[serde(skip)]
     end_at: Option<Moment>,
-    /// When they have left the kernel. Until then the next agent has to end them again.
+    /// The time by which the retired keys have left the kernel. An agent that restarts earlier must retire them again.
     #[serde(skip)]
     gone_at: Option<Moment>,
 }
 
 impl UsedPasswords {
-    /// Takes note of the passwords that are in the file now.
+    /// Records the passwords that are in the file now. If one was removed, schedules the retirement of its keys.
     pub(super) fn note(&mut self, passwords: &PasswordKeys, now: Moment) {
         let keys = passwords.mesh_keys(SALT);
         self.current =
@@ -42,24 +42,23 @@ impl UsedPasswords {
         self.gone_at = None;
     }
 
-    /// The next deadline.
     pub(super) fn due(&self) -> Option<Moment> {
         self.end_at.or(self.gone_at)
     }
 
-    /// Returns true, once, when the keys of a withdrawn password have to end.
+    /// Returns true, only once, when it is time to retire the keys of a withdrawn password.
     pub(super) fn take_withdrawal(&mut self, now: Moment) -> bool {
         self.end_at.take_if(|end| *end <= now).is_some()
     }
 
-    /// The event loop has ended those keys.
+    /// Records that the event loop has retired the keys of a withdrawn password.
     pub(super) fn note_ended(&mut self, now: Moment) {
         if self.end_at.is_none() {
             self.gone_at = Some(now + LINGER + GRACE);
         }
     }
 
-    /// Forgets withdrawn passwords whose keys are gone. Returns whether it did.
+    /// Drops the fingerprints of withdrawn passwords once their keys are out of the kernel. Returns true if it did so.
     pub(super) fn forget_withdrawn(&mut self, now: Moment) -> bool {
         let is_due = self.gone_at.take_if(|gone| *gone <= now).is_some();
         if is_due {
@@ -75,7 +74,7 @@ mod tests {
 
     use super::*;
 
-    /// Whether an agent that starts with the second file ends the keys of one that ran with the first.
+    /// Returns true if an agent that restarts with the password file `after` retires the keys derived from `before`.
     fn ends_keys(before: &str, after: &str) -> bool {
         let keys = |text: &str| {
             let file = PasswordFile::parse(text.as_bytes()).unwrap();
@@ -87,14 +86,14 @@ mod tests {
         second.note(&keys(after), Moment::ZERO);
         assert!(!second.take_withdrawal(Moment::ZERO));
         let is_withdrawn = second.take_withdrawal(GRACE);
-        assert!(!second.forget_withdrawn(Moment::from_secs(3600)), "nobody has ended the keys yet");
+        assert!(!second.forget_withdrawn(Moment::from_secs(3600)), "the keys are not retired yet");
         second.note_ended(GRACE);
         assert!(second.forget_withdrawn(Moment::from_secs(3600)) && second.fingerprints == second.current);
         is_withdrawn
     }
 
     #[test]
-    fn keys_end_only_if_a_password_is_gone() {
+    fn keys_are_retired_only_if_a_password_was_removed() {
         assert!(ends_keys("old", "new") && ends_keys("new\nold", "new"));
         assert!(!ends_keys("old", "old") && !ends_keys("old", "new\nold"));
     }

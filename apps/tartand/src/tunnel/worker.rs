@@ -1,4 +1,4 @@
-//! What the thread of the sleeve does: opens the tunnel, has the [`Keeper`] keep its peers, and reads the password file.
+//! The logic of the tunnel thread: opens the tunnel, drives the [`PeerSupervisor`], and polls the password file.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -18,46 +18,43 @@ use crate::cluster::ClusterBackend;
 use crate::credentials::{Passwords, identity};
 use crate::node::{random, random_u64};
 use crate::reply::{Reply, error_chain, failure};
-use crate::tunnel::files::Memory;
+use crate::tunnel::files::SavedState;
 use crate::tunnel::handshakes::{self, Credentials};
-use crate::tunnel::keeper::Keeper;
+use crate::tunnel::keeper::PeerSupervisor;
 use crate::tunnel::{PasswordTrial, TunnelCounters, TunnelEvent, TunnelSink, TunnelStatus};
 
-/// How many threads carry packets. On two cores, a second one only takes time from pods.
+/// The number of threads that forward packets. On a two-core machine, a second thread only takes CPU time from pods.
 const QUEUES: u8 = 1;
-/// How often the password file is read, and counters are taken over.
-const LOOK: Duration = Duration::from_secs(1);
-/// How long until what has failed is tried again: opening the tunnel, and making keys.
-const RETRY: Duration = Duration::from_secs(5);
-/// How long changes are gathered until they are kept for the next agent.
-const SAVE: Duration = Duration::from_secs(1);
-/// The longest wait.
-const LONGEST: Duration = Duration::from_secs(600);
+/// Interval at which the password file is reread and the shared counters are updated.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay before retrying after opening the tunnel or deriving keys has failed.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// How long changes are batched before the state is saved to disk.
+const SAVE_DELAY: Duration = Duration::from_secs(1);
+/// How long the thread sleeps if it has no deadline.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// What the thread has to know of the configuration.
 #[derive(Debug, Clone)]
 pub struct TunnelConfig {
-    /// This node.
     pub node: NodeId,
-    /// The UDP port of frames and handshakes.
+    /// The UDP port for tunnel frames and handshakes.
     pub port: Port,
-    /// The only cipher of the sleeve, if it is not chosen by what the processors are good at.
+    /// The only cipher that the tunnel may use. If `None`, the cipher is chosen according to the CPUs' AES support.
     pub cipher: Option<Cipher>,
-    /// The file with the password.
     pub password_file: PathBuf,
-    /// Where the node's key is kept.
+    /// The directory for the node's static key and the tunnel's saved state.
     pub state_dir: PathBuf,
 }
 
-/// Something for the thread to do.
+/// A message to the tunnel thread.
 pub(super) enum Input {
     Set(Option<SleeveSetup>),
     Confirm(NodeId, u64),
     Renew(NodeId),
     KeysEnded,
-    /// The cluster can be asked.
+    /// The cluster backend, which can now be queried for the cluster ID.
     Join(Arc<dyn ClusterBackend>),
-    /// It has this id.
+    /// The cluster ID, as returned by the backend.
     Cluster(String),
     Event(Event),
     Credentials(Result<Credentials, String>),
@@ -67,28 +64,29 @@ pub(super) enum Input {
 
 pub(super) struct Worker {
     config: TunnelConfig,
-    /// The node's key, or why it has none. None until a network is encrypted: an agent starts also on a full disk.
+    /// The node's static key, or the error from loading it. It is loaded only once a network is encrypted, so that the
+    /// agent can start on a full disk.
     identity: Option<Result<Identity, String>>,
     sink: TunnelSink,
     inputs: Sender<Input>,
     counters: Arc<Mutex<TunnelCounters>>,
-    memory: Memory,
+    memory: SavedState,
     save_at: Option<Moment>,
     tunnel: Option<Tunnel>,
-    /// Why there is no tunnel, and when it is tried again.
+    /// The reason why the tunnel could not be opened, and the time of the next attempt.
     failure: Option<(String, Moment)>,
-    /// None while nothing needs the sleeve.
-    keeper: Option<Keeper>,
+    /// `None` while the tunnel is not needed.
+    keeper: Option<PeerSupervisor>,
     passwords: Passwords,
-    look_at: Moment,
+    poll_at: Moment,
     cluster: Option<Arc<dyn ClusterBackend>>,
-    /// What keys were last made of: passwords and the cluster's id.
-    made_of: Option<(PasswordFile, String)>,
-    /// They are being made.
-    is_making: bool,
-    /// The cluster that handshakes are for.
-    shakes_in: Option<ClusterId>,
-    /// Who waits for a test of the passwords, and whether it goes on.
+    /// The passwords and cluster ID from which keys were last derived.
+    key_source: Option<(PasswordFile, String)>,
+    /// True while a background thread is deriving keys.
+    is_deriving: bool,
+    /// The cluster ID with which the handshake engine was started.
+    handshake_cluster: Option<ClusterId>,
+    /// The clients that wait for a password test, and whether a test is running.
     tests: Vec<Reply<PasswordTrial>>,
     is_testing: bool,
     status: TunnelStatus,
@@ -96,7 +94,7 @@ pub(super) struct Worker {
 }
 
 impl Worker {
-    /// Nothing is opened yet.
+    /// Creates the worker and reads the saved state, but does not open the tunnel.
     pub(super) fn new(
         config: TunnelConfig,
         sink: TunnelSink,
@@ -105,7 +103,7 @@ impl Worker {
     ) -> Worker {
         Worker {
             identity: None,
-            memory: Memory::read(&config.state_dir),
+            memory: SavedState::read(&config.state_dir),
             passwords: Passwords::new(config.password_file.clone()),
             config,
             sink,
@@ -115,11 +113,11 @@ impl Worker {
             tunnel: None,
             failure: None,
             keeper: None,
-            look_at: Moment::ZERO,
+            poll_at: Moment::ZERO,
             cluster: None,
-            made_of: None,
-            is_making: false,
-            shakes_in: None,
+            key_source: None,
+            is_deriving: false,
+            handshake_cluster: None,
             tests: Vec::new(),
             is_testing: false,
             status: TunnelStatus::default(),
@@ -127,7 +125,7 @@ impl Worker {
         }
     }
 
-    /// Goes on with what an earlier agent had.
+    /// Starts the tunnel with the setup that the previous agent saved, if there is one.
     pub(super) fn resume(&mut self) {
         if let Some(setup) = self.memory.setup.clone() {
             info!("resuming the sleeve tunnel with {} peers from the previous run", setup.peers.len());
@@ -136,66 +134,66 @@ impl Worker {
         }
     }
 
-    /// How long there is nothing to do unless something comes in.
+    /// Returns how long the thread may sleep if no input arrives.
     pub(super) fn wait(&self) -> Duration {
         let now = self.now();
         let of_keeper = self.keeper.as_ref().and_then(|keeper| keeper.due(now));
-        let of_tunnel = self.keeper.as_ref().map(|_| self.look_at);
+        let of_tunnel = self.keeper.as_ref().map(|_| self.poll_at);
         let retry = self.failure.as_ref().map(|(_, at)| *at);
         let due = [of_keeper, of_tunnel, retry, self.save_at, self.memory.passwords.due()]
             .into_iter()
             .flatten()
             .min();
-        due.map_or(LONGEST, |due| due.saturating_sub(now))
+        due.map_or(IDLE_TIMEOUT, |due| due.saturating_sub(now))
     }
 
     pub(super) fn handle(&mut self, input: Input) {
         let now = self.now();
         match input {
             Input::Set(setup) => self.set(setup),
-            Input::Confirm(peer, revision) => self.keep(|keeper| keeper.confirm(peer, revision, now)),
-            Input::Renew(peer) => self.keep(|keeper| keeper.renew(&peer, now)),
+            Input::Confirm(peer, revision) => self.with_keeper(|keeper| keeper.confirm(peer, revision, now)),
+            Input::Renew(peer) => self.with_keeper(|keeper| keeper.renew(&peer, now)),
             Input::KeysEnded => self.memory.passwords.note_ended(now),
-            Input::Event(event) => self.keep(|keeper| keeper.receive(event, now)),
+            Input::Event(event) => self.with_keeper(|keeper| keeper.receive(event, now)),
             Input::Join(cluster) => {
                 self.cluster = Some(cluster);
-                self.look_at = now;
+                self.poll_at = now;
             }
             Input::Cluster(id) => {
                 self.memory.cluster = Some(id);
-                self.save_at.get_or_insert(now + SAVE);
-                self.look_at = now;
+                self.save_at.get_or_insert(now + SAVE_DELAY);
+                self.poll_at = now;
             }
             Input::Credentials(made) => {
-                self.is_making = false;
-                // The file may have changed again.
-                self.look_at = now;
+                self.is_deriving = false;
+                // Reread the password file now, because it may have changed during the key derivation.
+                self.poll_at = now;
                 match made {
                     Ok(credentials) => self.take_credentials(credentials),
                     Err(reason) => {
                         warn!("cannot derive keys, so nothing is encrypted: {reason}");
-                        (self.made_of, self.look_at) = (None, now + RETRY);
+                        (self.key_source, self.poll_at) = (None, now + RETRY_DELAY);
                     }
                 }
             }
             Input::TestPasswords(reply) => {
                 self.tests.push(reply);
-                self.look_at = now;
+                self.poll_at = now;
             }
-            // The loop of the thread takes it.
+            // The thread's main loop handles this input.
             Input::End => {}
         }
     }
 
-    fn keep(&mut self, act: impl FnOnce(&mut Keeper)) {
+    fn with_keeper(&mut self, act: impl FnOnce(&mut PeerSupervisor)) {
         if let Some(keeper) = &mut self.keeper {
             act(keeper);
         }
     }
 
-    /// Begins the test that somebody waits for once the passwords are those of the file, and answers when it is over.
+    /// Starts a requested password test once the keys match the password file, and replies when the test has finished.
     fn test_passwords(&mut self) {
-        if self.tests.is_empty() || self.is_making {
+        if self.tests.is_empty() || self.is_deriving {
             return;
         }
         let answer = match self.keeper.as_mut().filter(|keeper| keeper.has_begun()) {
@@ -217,13 +215,13 @@ impl Worker {
         self.tests.drain(..).for_each(|reply| reply.send(answer.clone()));
     }
 
-    /// Does what is due, and hands out what has come of all inputs.
+    /// Runs expired timers, and sends out the results of the inputs handled so far.
     pub(super) fn advance(&mut self) {
         let now = self.now();
         if self.keeper.is_some() {
             self.open_tunnel(now);
-            if now >= self.look_at {
-                self.look(now);
+            if now >= self.poll_at {
+                self.poll(now);
             }
             self.work(now);
         }
@@ -231,7 +229,7 @@ impl Worker {
             (self.sink)(TunnelEvent::PasswordWithdrawn);
         }
         if self.memory.passwords.forget_withdrawn(now) {
-            self.save_at.get_or_insert(now + SAVE);
+            self.save_at.get_or_insert(now + SAVE_DELAY);
         }
         self.test_passwords();
         self.report_status();
@@ -240,7 +238,7 @@ impl Worker {
         }
     }
 
-    /// Keeps for the next agent what has changed.
+    /// Saves the state for the next agent, if it has changed.
     pub(super) fn save(&mut self) {
         if self.save_at.take().is_some()
             && let Err(error) = self.memory.write(&self.config.state_dir)
@@ -258,15 +256,15 @@ impl Worker {
     fn set(&mut self, setup: Option<SleeveSetup>) {
         let now = self.now();
         self.remember(setup.as_ref(), now);
-        let before = self.keeper.as_ref().map(Keeper::setup);
+        let before = self.keeper.as_ref().map(PeerSupervisor::setup);
         if before.map(|it| it.encryption) != setup.as_ref().map(|it| it.encryption) {
-            self.look_at = now;
+            self.poll_at = now;
         }
         if before.map(|it| (&it.addresses, it.mtu)) != setup.as_ref().map(|it| (&it.addresses, it.mtu)) {
-            // A new tunnel does not know which frames came, so it needs new keys.
+            // The tunnel must be reopened. That loses its replay protection state, so it also needs new keys.
             (self.tunnel, self.keeper, self.failure) = (None, None, None);
-            (self.made_of, self.shakes_in, self.is_testing) = (None, None, false);
-            self.look_at = now;
+            (self.key_source, self.handshake_cluster, self.is_testing) = (None, None, false);
+            self.poll_at = now;
         }
         let Some(setup) = setup else { return };
         if let Some(tunnel) = &self.tunnel {
@@ -274,12 +272,13 @@ impl Worker {
         }
         match &mut self.keeper {
             Some(keeper) => keeper.set(setup, now),
-            None => self.keeper = Some(Keeper::new(setup, self.memory.pins.clone())),
+            None => self.keeper = Some(PeerSupervisor::new(setup, self.memory.pins.clone())),
         }
     }
 
-    /// Keeps a setup for the next agent. Stricter encryption is on disk before it is used: an agent that went on with the previous
-    /// setup would send plain frames until it has heard of the cluster.
+    /// Saves the setup for the next agent. A stricter encryption setting is written to disk before it takes effect,
+    /// because an agent that resumed with the previous setup would send unencrypted frames until it reached the
+    /// cluster.
     fn remember(&mut self, setup: Option<&SleeveSetup>, now: Moment) {
         if self.memory.setup.as_ref() == setup {
             return;
@@ -288,7 +287,7 @@ impl Worker {
         let is_stricter = encryption(setup) > encryption(self.memory.setup.as_ref());
         self.memory.setup = setup.cloned();
         if !is_stricter {
-            self.save_at.get_or_insert(now + SAVE);
+            self.save_at.get_or_insert(now + SAVE_DELAY);
         } else if let Err(error) = self.memory.supersede(&self.config.state_dir) {
             warn!(
                 "cannot save the sleeve tunnel's state, so after a restart the tunnel stays down until the agent reaches the cluster: {error:#}"
@@ -311,26 +310,26 @@ impl Worker {
             random: random_u64(),
         };
         let inputs = self.inputs.clone();
-        // The thread outlives the tunnel.
+        // Sending cannot fail, because the receiving thread outlives the tunnel.
         match Tunnel::start(config, move |event| drop(inputs.send(Input::Event(event)))) {
             Ok(tunnel) => {
                 tunnel.use_segment(keeper.setup().has_segment);
                 (self.tunnel, self.failure) = (Some(tunnel), None);
-                keeper.renew_peers();
+                keeper.queue_peer_table();
             }
             Err(error) => {
                 let reason = error_chain(&error);
                 if self.failure.as_ref().is_none_or(|(before, _)| *before != reason) {
                     error!("the sleeve (userspace tunnel) is down: {reason}");
                 }
-                self.failure = Some((reason, now + RETRY));
+                self.failure = Some((reason, now + RETRY_DELAY));
             }
         }
     }
 
-    /// Looks at what nothing reports, and makes keys if there are other passwords.
-    fn look(&mut self, now: Moment) {
-        self.look_at = now + LOOK;
+    /// Runs the periodic tasks: updates the counters, rereads the password file, and derives new keys if it changed.
+    fn poll(&mut self, now: Moment) {
+        self.poll_at = now + POLL_INTERVAL;
         let Some(keeper) = &self.keeper else { return };
         let counters = TunnelCounters {
             handshakes: keeper.counters(),
@@ -344,20 +343,20 @@ impl Worker {
         let has_key = self.passwords.known().is_some() && self.has_key();
         if let Some(cluster) = self.cluster.take() {
             let (inputs, known) = (self.inputs.clone(), self.memory.cluster.clone());
-            handshakes::ask_cluster(cluster, known, move |id| drop(inputs.send(Input::Cluster(id))));
+            handshakes::request_cluster_id(cluster, known, move |id| drop(inputs.send(Input::Cluster(id))));
         }
         let wanted = self.passwords.known().cloned().zip(self.memory.cluster.clone());
-        // One after the other: the last ones count.
-        let is_due = has_key && !self.is_making && wanted != self.made_of;
+        // Run only one key derivation at a time, so that the result for the latest passwords arrives last.
+        let is_due = has_key && !self.is_deriving && wanted != self.key_source;
         if let Some((file, cluster)) = wanted.clone().filter(|_| is_due) {
-            (self.made_of, self.is_making) = (wanted, true);
+            (self.key_source, self.is_deriving) = (wanted, true);
             let inputs = self.inputs.clone();
             let take = move |made| drop(inputs.send(Input::Credentials(made)));
             handshakes::derive(file, cluster, take);
         }
     }
 
-    /// Reads the node's key, or makes one; returns whether it has one.
+    /// Loads or generates the node's static key if that has not succeeded yet. Returns true if the key is available.
     fn has_key(&mut self) -> bool {
         if let Some(Ok(_)) = self.identity {
             return true;
@@ -377,14 +376,14 @@ impl Worker {
         let Credentials { cluster, passwords, has_esp } = credentials;
         self.memory.passwords.note(&passwords, now);
         self.save_at = Some(now);
-        if self.shakes_in.as_ref() == Some(&cluster) {
+        if self.handshake_cluster.as_ref() == Some(&cluster) {
             keeper.set_passwords(passwords, now);
             return;
         }
         let mut seed = [0; 32];
         if let Err(error) = random(&mut seed) {
             warn!("nothing is encrypted: {error:#}");
-            (self.made_of, self.look_at) = (None, now + RETRY);
+            (self.key_source, self.poll_at) = (None, now + RETRY_DELAY);
             return;
         }
         let config = Config {
@@ -394,21 +393,21 @@ impl Worker {
             passwords,
             ciphers: handshakes::ciphers(self.config.cipher),
             has_esp,
-            // A node behind NAT has others than it publishes.
+            // A node behind NAT sends from a different address than it publishes.
             accepts_unknown_addresses: true,
         };
         keeper.begin(config, seed, now);
-        self.shakes_in = Some(cluster);
+        self.handshake_cluster = Some(cluster);
     }
 
-    /// Hands out what the keeper wants done, until there is nothing left.
+    /// Performs the [`PeerSupervisor`]'s actions until none remain.
     fn work(&mut self, now: Moment) {
         let Some(keeper) = &mut self.keeper else { return };
         keeper.tick(now);
         while let Some(work) = keeper.take_work() {
             if let (Some(peers), Some(tunnel)) = (work.peers, &self.tunnel) {
                 tunnel.set(peers);
-                keeper.carried(now);
+                keeper.confirm_peer_table(now);
             }
             for (to, datagram) in work.datagrams {
                 if let Some(tunnel) = &self.tunnel {
@@ -420,7 +419,7 @@ impl Worker {
             }
             if work.has_new_pins {
                 self.memory.pins.clone_from(keeper.pins());
-                self.save_at.get_or_insert(now + SAVE);
+                self.save_at.get_or_insert(now + SAVE_DELAY);
             }
         }
     }
@@ -452,7 +451,7 @@ mod tests {
 
     use super::*;
 
-    /// A worker with a password, whose state is in the folder `state`.
+    /// Creates a worker with a password file, and with `folder/state` as its state directory.
     fn worker(folder: &Path) -> Worker {
         let password_file = folder.join("password");
         fs::write(&password_file, "correct horse").unwrap();
@@ -472,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_agent_never_goes_on_with_weaker_encryption() {
+    fn the_next_agent_never_resumes_with_weaker_encryption() {
         let folder = tempfile::tempdir().unwrap();
         let (mut first, state_dir) = (worker(folder.path()), folder.path().join("state"));
         fs::create_dir(&state_dir).unwrap();
@@ -482,25 +481,25 @@ mod tests {
         assert_eq!(next(), setup(Encryption::Off));
         first.set(setup(Encryption::Preferred));
         assert_eq!(next(), setup(Encryption::Preferred));
-        // Nothing can be written from now on.
+        // A directory in place of the temporary file makes all further writes fail.
         fs::create_dir(state_dir.join("sleeve.json.new")).unwrap();
         first.set(setup(Encryption::Required));
         assert_eq!(next(), None);
     }
 
-    /// The disk may be full when an agent starts that had no key so far.
+    /// The key is not generated at startup, because the disk may be full then.
     #[test]
-    fn the_key_is_made_for_the_first_network_that_is_encrypted() {
+    fn the_key_is_generated_when_a_network_is_first_encrypted() {
         let folder = tempfile::tempdir().unwrap();
         let (mut worker, state_dir) = (worker(folder.path()), folder.path().join("state"));
         let mut failure = |encryption| {
             worker.set(setup(encryption));
-            worker.look(Moment::ZERO);
+            worker.poll(Moment::ZERO);
             worker.report_status();
             worker.status.key_failure.clone()
         };
         assert_eq!(failure(Encryption::Off), None);
-        // A file is where its folder belongs.
+        // A file in place of the state directory makes saving the key fail.
         fs::write(&state_dir, "").unwrap();
         let reason = failure(Encryption::Preferred).unwrap();
         assert!(reason.contains("sleeve.key: "), "{reason}");

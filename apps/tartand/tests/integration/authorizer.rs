@@ -1,8 +1,5 @@
-//! The thread between pods' proxies and the event loop: whom it asks, what it keeps, and that an error is never an answer.
-
-#[allow(dead_code, reason = "the server's own tests use all of it")]
-#[path = "../../../../io/authz/tests/proxy/mod.rs"]
-mod proxy;
+//! Tests of the thread between pods' proxies and the event loop: when it queries the loop, what it caches, and that a
+//! failure is never returned as a verdict.
 
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
@@ -12,14 +9,14 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Instant;
 
-use proxy::{CHECK, OK, Proxy, UNAVAILABLE, field, framed, peer};
 use tartan_decide::{AnswerLifetime, CacheInvalidation, ProxyAnswer, ProxyQuestion, RequestRules};
 use tartan_model::AttachmentKey;
-use tartand::authorizer::{Answered, Authorizer, AuthorizerThread, QuestionSink};
+use tartan_testkit::authz_client::{CHECK, OK, Proxy, UNAVAILABLE, field, framed, peer};
+use tartand::authorizer::{AnswerCallback, Authorizer, AuthorizerThread, QuestionSink};
 use tartand::metrics::Metrics;
 use tempfile::TempDir;
 
-/// The thread with a pod, and an event loop that always gives one answer.
+/// An authorizer thread with one pod, and a fake event loop that replies to every query with `answer`.
 struct Setup {
     authorizer: AuthorizerThread,
     answer: Arc<Mutex<ProxyAnswer>>,
@@ -30,7 +27,7 @@ struct Setup {
 impl Setup {
     fn new(answer: ProxyAnswer) -> Setup {
         let (answer, questions) = (Arc::new(Mutex::new(answer)), Arc::new(AtomicUsize::new(0)));
-        let (sender, asked) = channel::<(ProxyQuestion, Answered)>();
+        let (sender, asked) = channel::<(ProxyQuestion, AnswerCallback)>();
         let (given, count) = (answer.clone(), questions.clone());
         thread::spawn(move || {
             for (_, answered) in asked {
@@ -38,8 +35,9 @@ impl Setup {
                 answered(given.lock().unwrap().clone());
             }
         });
-        let ask =
-            move |question: ProxyQuestion, answered: Answered| sender.send((question, answered)).is_ok();
+        let ask = move |question: ProxyQuestion, answered: AnswerCallback| {
+            sender.send((question, answered)).is_ok()
+        };
         Setup::with(Arc::new(ask), answer, questions)
     }
 
@@ -72,7 +70,7 @@ fn allows(lasts: AnswerLifetime) -> ProxyAnswer {
     ProxyAnswer::Rules { rules: RequestRules::default(), by_istio: false, lifetime: lasts }
 }
 
-/// A request of a client.
+/// Returns Envoy's protobuf attributes for a GET request from `client`.
 fn request(client: &str) -> Vec<u8> {
     let http = [field(2, b"GET"), field(4, b"/admin?token=1")].concat();
     let ends = [field(1, &peer(client, 99, "")), field(2, &peer("10.244.0.9", 80, ""))].concat();
@@ -103,7 +101,7 @@ fn the_event_loop_is_asked_again_when_something_has_changed() {
 }
 
 #[test]
-fn what_depends_on_the_clients_port_is_asked_for_each_request() {
+fn answers_that_depend_on_the_clients_port_are_not_cached() {
     let setup = Setup::new(allows(AnswerLifetime::ThisConnection));
     let mut proxy = setup.proxy();
     for count in 1..4 {
@@ -115,21 +113,21 @@ fn what_depends_on_the_clients_port_is_asked_for_each_request() {
 #[test]
 fn without_an_answer_the_proxy_gets_an_error() {
     let unknown = Setup::new(ProxyAnswer::Unknown);
-    let nobody: QuestionSink = Arc::new(|_: ProxyQuestion, _: Answered| false);
+    let nobody: QuestionSink = Arc::new(|_: ProxyQuestion, _: AnswerCallback| false);
     let ended = Setup::with(nobody, Arc::new(Mutex::new(ProxyAnswer::Unknown)), Arc::default());
-    // The client has the node's address, but in no connection that the node knows: it may be anybody.
+    // The client has the node's address, but the node knows no such connection, so the real client is unknown.
     let stranger = Setup::new(ProxyAnswer::OwnNode);
     for setup in [&unknown, &ended, &stranger] {
         let answer = setup.proxy().check(&request("10.244.0.7"));
         assert_eq!(answer, (UNAVAILABLE.to_owned(), Vec::new()));
     }
-    // Who is at the ends is not said.
+    // An empty request has no source and no destination.
     assert_eq!(unknown.proxy().check(&[]).0, UNAVAILABLE);
     assert!(unknown.authorizer.refused(Instant::now()).is_empty(), "nothing was refused");
 }
 
 #[test]
-fn nothing_is_left_of_a_pod_that_is_closed() {
+fn closing_a_pod_closes_its_socket_and_connections() {
     let setup = Setup::new(allows(AnswerLifetime::UntilEndpointsChange));
     let mut proxy = setup.proxy();
     assert_eq!(proxy.check(&request("10.244.0.7")).0, OK);

@@ -1,4 +1,4 @@
-//! Routes from a routing protocol: through the agent into the kernel and out of it again.
+//! Tests that the agent installs routes from a routing protocol in the real kernel, and removes them again.
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tartan_api::rpc::{Answer, Failure, Request};
-use tartan_api::verb::{Action, Left, RouteRow};
+use tartan_api::verb::{Action, LeaveResult, RouteRow};
 use tartan_dataplane::{NextHop, Row};
 use tartan_kernel::{Kernel, Marks, Rtnl, netns};
 use tartan_model::{IfName, UplinkChoice};
@@ -16,7 +16,7 @@ use tartan_rib::{Bounds, Candidate, Preference, Source, Update};
 use tartan_sim::{FakeAuthorizer, FakeTunnel};
 use tartand::agent::{Agent, Parts};
 use tartand::api::SocketApi;
-use tartand::cluster::{ClusterBackend, ClusterCommand, ClusterEvent, KnownNodes, Members, Removal};
+use tartand::cluster::{ClusterBackend, ClusterCommand, ClusterEvent, KnownNodes, Members, RemoveNodeError};
 use tartand::event::{Event, Inbox};
 use tartand::installation::Installation;
 use tartand::kernel::UplinkConfig;
@@ -26,7 +26,7 @@ use tartand::node::Identity;
 use tartand::routing::RouteEvent;
 use tartand::state::Journal;
 
-/// A namespace that goes with its guard, also when the test panics.
+/// A network namespace that is deleted on drop, even if the test panics.
 struct Scratch(String, OwnedFd);
 
 impl Scratch {
@@ -43,7 +43,7 @@ impl Drop for Scratch {
     }
 }
 
-/// A cluster of one node and no objects.
+/// A backend for a cluster with one node and no objects.
 pub(crate) struct EmptyCluster;
 
 impl ClusterBackend for EmptyCluster {
@@ -72,12 +72,12 @@ impl ClusterBackend for EmptyCluster {
     fn wait_for_all(&self) -> Result<tartand::cluster::Unconfirmed, Failure> {
         Ok(tartand::cluster::Unconfirmed::default())
     }
-    fn remove_node(&self, _: &str, _: KnownNodes) -> Result<Left, Removal> {
-        Err(Removal::This)
+    fn remove_node(&self, _: &str, _: KnownNodes) -> Result<LeaveResult, RemoveNodeError> {
+        Err(RemoveNodeError::LocalNode)
     }
 }
 
-/// Two peers, each with its link, and a router of each family behind it.
+/// Two BGP peers, each as (peer address, link, IPv4 and IPv6 next hops).
 const PEERS: [(&str, &str, [&str; 2]); 2] = [
     ("192.0.2.9", "up0", ["192.0.2.9", "2001:db8::9"]),
     ("198.51.100.9", "up1", ["198.51.100.9", "2001:db8:1::9"]),
@@ -104,7 +104,7 @@ fn add_uplinks() {
     }
 }
 
-/// An agent, its inbox, and its socket in the folder.
+/// Starts an agent with its socket in `folder`. Returns the agent, its inbox and the socket's server.
 fn start(folder: &Path) -> (Agent<Kernel>, Inbox, tartan_rpc::Serving) {
     let (inbox, events) = Inbox::new().unwrap();
     let metrics = Arc::new(Metrics::new());
@@ -140,7 +140,7 @@ fn start(folder: &Path) -> (Agent<Kernel>, Inbox, tartan_rpc::Serving) {
     (agent, inbox, tartan_rpc::Server::bind(&folder.join("socket")).unwrap().serve(api).unwrap())
 }
 
-/// The learned routes that the agent shows, which ticks until it has answered.
+/// Queries the agent for its learned routes, and runs it until it replies.
 fn learned(agent: &mut Agent<Kernel>, folder: &Path) -> Vec<RouteRow> {
     let socket = folder.join("socket");
     let answer = std::thread::scope(|scope| {
@@ -156,7 +156,7 @@ fn learned(agent: &mut Agent<Kernel>, folder: &Path) -> Vec<RouteRow> {
     rows.into_iter().filter(|row| row.purpose == "learned").collect()
 }
 
-/// Destination and links of the routes of ours that the kernel has, but those that lead nowhere.
+/// Returns the destination and links of each of Tartan's routes in the kernel, except routes without a link.
 fn in_kernel() -> Vec<(String, Vec<String>)> {
     let rows = Kernel::open(Marks::Node).unwrap().read(&[]).unwrap().rows;
     let route = |row: &Row| match row {

@@ -1,4 +1,4 @@
-//! The agent as a library: on kernels, clusters and a Docker made of data, and its routes in a real kernel.
+//! Tests of the agent as a library. `learned_routes` uses the real kernel, and the others use simulations.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

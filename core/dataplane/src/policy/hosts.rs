@@ -1,4 +1,4 @@
-//! Policy table rows for host endpoints, which apply policies to the node's own network interfaces.
+//! The policy table's objects for host endpoints, which apply policies to the node's own network interfaces.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -8,20 +8,21 @@ use tartan_model::{Cidr, Direction, IfName, Stage};
 
 use super::{IdentityId, PolicyKey, description_suffix};
 
-/// Binds one of the node's interfaces to the identities whose rules apply at one stage and in one direction. A reply is
-/// evaluated as part of its connection, so the reply's output interface counts as the connection's input interface.
+/// Binds one of the node's interfaces to the policy rules that apply at one netfilter stage and in one direction. A
+/// reply is evaluated as part of its connection, so the reply's output interface counts as the connection's input
+/// interface.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct HostBinding {
-    /// The stage at which the rules are evaluated.
+    /// The netfilter stage at which the rules are evaluated.
     pub stage: Stage,
     /// The direction, as seen from the node. [`Stage::BeforeDnat`] only has ingress.
     pub direction: Direction,
     /// The interface, or `None` for every interface that has no binding of its own.
     pub interface: Option<IfName>,
-    /// Selects the identity by the address of this node's side of the connection. The ranges are sorted and inclusive,
-    /// each is within one address family, and no two overlap.
+    /// Selects the policy rules by the address of this node's side of the connection. The ranges are sorted and
+    /// inclusive, each is within one address family, and no two overlap.
     pub own: Vec<(IpAddr, IpAddr, IdentityId)>,
-    /// The identity for all other addresses.
+    /// The policy rules for all other addresses.
     pub otherwise: IdentityId,
     /// A human-readable description that names the host endpoint. At most 100 bytes.
     pub about: String,
@@ -49,7 +50,7 @@ impl HostBinding {
         PolicyKey::HostBinding(self.stage, self.direction, link)
     }
 
-    /// Returns the identities that this binding refers to, possibly with duplicates.
+    /// Returns the IDs of the policy rule sets that this binding refers to, possibly with duplicates.
     pub fn identities(&self) -> impl Iterator<Item = IdentityId> + '_ {
         self.own.iter().map(|(_, _, id)| *id).chain([self.otherwise])
     }

@@ -1,4 +1,4 @@
-//! The laws of plans, proven on the kernel made of data.
+//! Property tests of the plans that `diff` produces, run on the simulated kernel.
 
 use std::collections::BTreeSet;
 
@@ -7,18 +7,18 @@ use tartan_dataplane::policy::PolicyRow;
 use tartan_dataplane::*;
 use tartan_model::IfName;
 
-use crate::rows::{bare, name, route, uplink};
+use crate::rows::{empty_host, name, route, uplink};
 use crate::wants::{Dice, dice, wants};
 
-/// One round of compare, guard and step. The dice decide which steps fail without having been taken.
+/// Runs one reconciliation round: plan, check ownership and apply. With `failures`, random steps fail (are skipped).
 fn round(host: &mut KernelState, want: &Rows, failures: Option<&mut Dice>) {
     let (steps, refused) = guard(diff(want, host), host, &NetnsRole::Node);
-    assert_eq!(refused, [], "what can be wanted is not refused");
+    assert_eq!(refused, [], "the guard must accept every valid desired state");
     let mut failures = failures;
     for step in steps {
         if failures.as_mut().is_none_or(|dice| dice.roll(3) > 0) {
-            // An error stays in the next diff by itself.
-            let _ = host.act(&step);
+            // Errors can be ignored, because a failed step appears again in the next diff.
+            let _ = host.apply_step(&step);
             assert_routes_have_links(host);
         }
     }
@@ -29,15 +29,15 @@ fn settle(host: &mut KernelState, want: &Rows) {
     round(host, want, None);
 }
 
-/// A host that wanted this, and got some of it.
+/// Returns a host on which the desired state `want` has been partly applied.
 fn half_built(want: &Rows, dice: &mut Dice) -> KernelState {
-    let mut host = bare();
+    let mut host = empty_host();
     round(&mut host, want, None);
     round(&mut host, want, Some(dice));
     host
 }
 
-/// A host that wanted this, got some of it, and that others then took from: rows are gone, links up or down.
+/// Returns a partly configured host where another program removed random kernel objects and set links up or down.
 fn disturbed(want: &Rows, dice: &mut Dice) -> KernelState {
     let mut host = half_built(want, dice);
     let rows: Vec<Row> = host.rows.iter().cloned().collect();
@@ -50,8 +50,8 @@ fn disturbed(want: &Rows, dice: &mut Dice) -> KernelState {
             Some(row) => Step::Remove { row },
             None => break,
         };
-        // What is gone already cannot be changed.
-        let _ = host.act(&step);
+        // The step may fail if an earlier step has already removed the kernel object.
+        let _ = host.apply_step(&step);
     }
     host
 }
@@ -62,8 +62,8 @@ fn assert_routes_have_links(host: &KernelState) {
         own.or(host.foreign.get(link).map(|link| link.up))
     };
     for row in host.rows.iter() {
-        assert!(row.on().all(|link| up(link).is_some()), "{row}: no such link");
-        let is_carried = row.on().next().is_none() || row.on().any(|link| up(link) == Some(true));
+        assert!(row.links().all(|link| up(link).is_some()), "{row}: no such link");
+        let is_carried = row.links().next().is_none() || row.links().any(|link| up(link) == Some(true));
         assert!(is_carried || !matches!(row, Row::Route(_)), "{row}: link down");
     }
 }
@@ -80,7 +80,7 @@ fn keys_that_differ(want: &Rows, have: &Rows) -> BTreeSet<Key> {
     want.keys().chain(have.keys()).filter(|key| !same(key)).cloned().collect()
 }
 
-/// Any step over the rows of two wants, some of them moved to links that are not ours.
+/// Returns random steps on `rows`. Some are altered to target a default route or a link that Tartan does not manage.
 fn random_steps(rows: &[Row], dice: &mut Dice) -> Vec<Step> {
     let mut steps = Vec::new();
     for _ in 0..30 {
@@ -105,7 +105,7 @@ fn default_route(dice: &mut Dice) -> Row {
     Row::Route(route(dst, RouteKind::Link { link: name("tartan0") }, None))
 }
 
-/// The same row on another link.
+/// Returns a copy of `row` that refers to the link `to`.
 fn moved(row: &Row, to: &IfName) -> Row {
     match row.clone() {
         Row::Qdisc(row) => Row::Qdisc(Qdisc { link: to.clone(), ..row }),
@@ -123,14 +123,14 @@ fn moved(row: &Row, to: &IfName) -> Row {
     }
 }
 
-/// Where a step stands in a plan: the filter and the node's settings first, routes last.
-fn storey(step: &Step) -> u8 {
+/// Returns a step's rank in creation order: firewall rules and node-wide sysctls come first, and routes last.
+fn creation_rank(step: &Step) -> u8 {
     match step.key() {
         Key::Ruleset => 0,
         Key::Element(_) => 1,
         Key::Policy(_) => 2,
         Key::Xfrm(_) => 3,
-        Key::Sysctl(key) if key.on().is_none() => 4,
+        Key::Sysctl(key) if key.managed_link().is_none() => 4,
         Key::Link(_) => 5,
         Key::Sysctl(_) => 6,
         Key::Qdisc(_) => 7,
@@ -148,12 +148,12 @@ proptest! {
 
     #[test]
     fn diff_of_equal_is_empty(want in wants()) {
-        let host = KernelState { rows: want.clone(), foreign: bare().foreign };
+        let host = KernelState { rows: want.clone(), foreign: empty_host().foreign };
         prop_assert_eq!(plan(&host, &want), Vec::<String>::new());
     }
 
     #[test]
-    fn any_host_reaches_any_want_in_at_most_two_rounds(old in wants(), want in wants(), mut dice in dice()) {
+    fn any_host_converges_in_at_most_two_rounds(old in wants(), want in wants(), mut dice in dice()) {
         let mut host = half_built(&old, &mut dice);
         for _ in 0..dice.roll(3) {
             round(&mut host, &want, Some(&mut dice));
@@ -166,15 +166,15 @@ proptest! {
     fn no_step_leaves_a_route_without_its_link(old in wants(), want in wants(), mut dice in dice()) {
         let mut host = disturbed(&old, &mut dice);
         for step in diff(&want, &host) {
-            // The kernel refuses a route over a link that is not there or is down, so it must never be asked for one.
-            prop_assert_eq!(host.act(&step), Ok(()), "{}", step);
+            // The kernel rejects a route over a link that is missing or down, so a plan must never contain one.
+            prop_assert_eq!(host.apply_step(&step), Ok(()), "{}", step);
             assert_routes_have_links(&host);
         }
     }
 
     #[test]
-    fn detours_leave_no_trace(a in wants(), b in wants()) {
-        let (mut straight, mut detour) = (bare(), bare());
+    fn final_state_does_not_depend_on_earlier_desired_states(a in wants(), b in wants()) {
+        let (mut straight, mut detour) = (empty_host(), empty_host());
         settle(&mut straight, &a);
         for want in [&a, &b, &a] {
             settle(&mut detour, want);
@@ -183,7 +183,7 @@ proptest! {
     }
 
     #[test]
-    fn foreign_things_are_never_touched(a in wants(), b in wants(), mut dice in dice()) {
+    fn unmanaged_objects_are_never_changed(a in wants(), b in wants(), mut dice in dice()) {
         let mut host = half_built(&a, &mut dice);
         host.foreign.insert(name("tt0000000000ff"), ForeignLink { up: true });
         let before = host.foreign.clone();
@@ -193,10 +193,10 @@ proptest! {
         let parts: Vec<&Step> = passed.iter().chain(refused.iter().map(|refusal| &refusal.step)).collect();
         prop_assert!(parts.len() == steps.len() && steps.iter().all(|step| parts.contains(&step)));
         for step in &passed {
-            let _ = host.act(step);
+            let _ = host.apply_step(step);
         }
-        let strange = |row: &&Row| row.on().any(|link| before.contains_key(link));
-        prop_assert_eq!(host.rows.iter().find(strange), None);
+        let is_on_foreign_link = |row: &&Row| row.links().any(|link| before.contains_key(link));
+        prop_assert_eq!(host.rows.iter().find(is_on_foreign_link), None);
         prop_assert!(before.keys().all(|link| host.rows.link(link).is_none()));
         let default = |row: &Row| matches!(row, Row::Route(route) if route.dst.length() == 0);
         prop_assert!(!host.rows.iter().any(default));
@@ -217,10 +217,10 @@ proptest! {
         let host = half_built(&old, &mut dice);
         let mut steps = diff(&want, &host);
         prop_assert!(steps.iter().all(|step| !step.to_string().contains('\n') && step.to_string().len() > 4));
-        // Ranges that others may be in the way of go first.
+        // Old ranges are removed first, because they could overlap the ranges that the plan adds.
         let is_range = |step: &Step| match step {
             Step::Remove { row: Row::Element(element) } => {
-                want.get(&Key::Ruleset).is_some() && element.value.is_exclusive()
+                want.get(&Key::Ruleset).is_some() && element.is_exclusive()
             }
             Step::Remove { row: Row::Policy(PolicyRow::Failsafe(_)) } => true,
             _ => false,
@@ -230,19 +230,19 @@ proptest! {
         steps.retain(|step| !is_range(step));
         let builds = |step: &&Step| want.get(&step.key()).is_some();
         let (built, cleared): (Vec<&Step>, Vec<&Step>) = steps.iter().partition(builds);
-        prop_assert!(steps.iter().eq(built.iter().chain(&cleared).copied()), "clears before it is built");
-        prop_assert!(built.iter().is_sorted_by_key(|step| storey(step)));
-        prop_assert!(cleared.iter().rev().is_sorted_by_key(|step| storey(step)));
-        // In the table of policies a row depends only on rows before.
+        prop_assert!(steps.iter().eq(built.iter().chain(&cleared).copied()), "cleanup must come last");
+        prop_assert!(built.iter().is_sorted_by_key(|step| creation_rank(step)));
+        prop_assert!(cleared.iter().rev().is_sorted_by_key(|step| creation_rank(step)));
+        // Policy objects depend only on objects with smaller keys, so creation is in key order, removal in reverse.
         let policy = |step: &&&Step| if let Key::Policy(key) = step.key() { Some(key) } else { None };
         prop_assert!(built.iter().filter_map(|step| policy(&step)).is_sorted());
         prop_assert!(cleared.iter().rev().filter_map(|step| policy(&step)).is_sorted());
         let removes = |step: &&Step| matches!(step, Step::Remove { .. });
         prop_assert!(cleared.iter().all(removes));
-        // On a bare host a plan needs no second round: nothing is built before what it stands on.
-        let mut host = bare();
+        // On an empty host every step succeeds in the first round, because dependencies are created first.
+        let mut host = empty_host();
         for step in diff(&want, &host) {
-            prop_assert_eq!(host.act(&step), Ok(()), "{}", step);
+            prop_assert_eq!(host.apply_step(&step), Ok(()), "{}", step);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The kernel as data: rows, the steps between them, and the guard.
+//! Tests of rows (kernel objects as values), the planning of changes, and the guard that refuses unsafe changes.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -1,4 +1,4 @@
-//! Rows in short words.
+//! Helper functions that build rows (kernel objects as values) for tests.
 
 use std::net::IpAddr;
 
@@ -17,13 +17,13 @@ pub(crate) fn mac(last: u8) -> Mac {
     Mac::from_bytes([2, 0, 0, 0, 0, last])
 }
 
-/// A link that is not ours.
+/// Returns the name of an interface that Tartan does not manage.
 pub(crate) fn uplink() -> IfName {
     name("eth0")
 }
 
-/// A host with nothing of ours.
-pub(crate) fn bare() -> KernelState {
+/// Returns a simulated host that has an uplink and none of Tartan's kernel objects.
+pub(crate) fn empty_host() -> KernelState {
     KernelState { rows: Rows::default(), foreign: [(uplink(), ForeignLink { up: true })].into() }
 }
 
@@ -75,5 +75,5 @@ pub(crate) fn flood(link: &str, dst: &str) -> Row {
 
 pub(crate) fn route(dst: &str, kind: RouteKind, source: Option<IpAddr>) -> Route {
     let dst: Cidr = dst.parse().unwrap();
-    Route { dst, metric: Route::usual_metric(dst.family()), kind, source, mtu: None }
+    Route { dst, metric: Route::default_metric(dst.family()), kind, source, mtu: None }
 }

@@ -1,12 +1,12 @@
-//! Steps one by one: what the kernel made of data does with them, each as seen on Linux 6.18 with iproute2, and why
-//! the guard refuses some.
+//! Tests the effect of single steps on the simulated kernel, and the ownership check's reasons for refusing steps. The
+//! expected kernel behavior was observed on Linux 6.18 with iproute2.
 
 use std::num::NonZeroU8;
 
 use tartan_dataplane::*;
 use tartan_model::Mtu;
 
-use crate::rows::{address, bare, fdb, ip, link, mac, name, neighbor, qdisc, route, uplink, vxlan};
+use crate::rows::{address, empty_host, fdb, ip, link, mac, name, neighbor, qdisc, route, uplink, vxlan};
 
 const OWN: &str = "10.0.1.1/24";
 const OWN_IPV6: &str = "fd00::1/64";
@@ -39,13 +39,14 @@ fn global(link: &str, text: &str) -> Row {
     address(link, text, Scope::Global)
 }
 
-/// Routes on another link than their source is on.
+/// Returns routes over `tartan1` whose preferred source addresses are on `tartan0`.
 fn sourced() -> [Row; 2] {
     [("10.3.0.0/24", "10.0.1.1"), ("fd03::/64", "fd00::1")]
         .map(|(dst, source)| Row::Route(route(dst, over("tartan1"), Some(ip(source)))))
 }
 
-/// Two bridges, the first with addresses, neighbours and routes, the second with routes from these addresses.
+/// Returns a host with two bridges. The first has addresses, neighbors and routes. The second has routes that use the
+/// first bridge's addresses as their source.
 fn busy() -> KernelState {
     let mut rows = vec![bridge(), other(), global("tartan0", OWN), global("tartan0", OWN_IPV6)];
     rows.extend([neighbor("tartan0", "10.0.1.5", 5), neighbor("tartan0", "fd00::5", 5)]);
@@ -55,9 +56,9 @@ fn busy() -> KernelState {
 }
 
 fn host_with(rows: impl IntoIterator<Item = Row>) -> KernelState {
-    let mut host = bare();
+    let mut host = empty_host();
     for row in rows {
-        host.act(&create(row)).unwrap();
+        host.apply_step(&create(row)).unwrap();
     }
     host
 }
@@ -66,11 +67,11 @@ fn texts(host: &KernelState) -> Vec<String> {
     host.rows.iter().filter(|row| !matches!(row, Row::Link(_))).map(Row::to_string).collect()
 }
 
-/// What is lost, and what is there in its place, by a step.
+/// Applies a step to the host from `busy()`. Returns the removed and the added kernel objects as text, ignoring links.
 fn lost(step: impl Fn(&KernelState) -> Step) -> (Vec<String>, Vec<String>) {
     let mut host = busy();
     let before = texts(&host);
-    host.act(&step(&host)).unwrap();
+    host.apply_step(&step(&host)).unwrap();
     let after = texts(&host);
     let missing = before.iter().filter(|row| !after.contains(row)).cloned().collect();
     (missing, after.into_iter().filter(|row| !before.contains(row)).collect())
@@ -99,17 +100,17 @@ fn new_mac_address_flushes_neighbours() {
 }
 
 #[test]
-fn small_mtu_ends_ipv6() {
+fn mtu_below_1280_disables_ipv6() {
     let mtu = Mtu::try_from(1279).unwrap();
     let to = Row::Link(Link { mtu, ..link("tartan0", LinkKind::Bridge) });
     let (missing, _) = lost(|host| change(host, to.clone()));
     assert!(missing.len() == 3 && missing.iter().all(|row| row.contains("fd0")), "{missing:?}");
     let mut host = host_with([to]);
-    assert_eq!(host.act(&create(global("tartan0", OWN_IPV6))), Err(StepError::NoLink));
+    assert_eq!(host.apply_step(&create(global("tartan0", OWN_IPV6))), Err(StepError::NoLink));
 }
 
 #[test]
-fn last_ipv4_address_takes_ipv4_along() {
+fn removing_last_ipv4_address_removes_ipv4_routes_and_neighbors() {
     let (missing, _) = lost(|_| remove(global("tartan0", OWN)));
     let expected = [
         "address 10.0.1.1/24 dev tartan0",
@@ -121,7 +122,7 @@ fn last_ipv4_address_takes_ipv4_along() {
 }
 
 #[test]
-fn ipv6_address_takes_only_itself_out_of_routes() {
+fn removing_ipv6_address_only_clears_route_sources() {
     let (missing, new) = lost(|_| remove(global("tartan0", OWN_IPV6)));
     assert_eq!(missing, ["address fd00::1/64 dev tartan0", "route fd03::/64 dev tartan1 src fd00::1"]);
     assert_eq!(new, ["route fd03::/64 dev tartan1"]);
@@ -131,16 +132,16 @@ fn ipv6_address_takes_only_itself_out_of_routes() {
 fn source_held_by_another_link_is_not_lost() {
     let mut host = busy();
     for text in ["10.0.1.1/32", "fd00::1/128"] {
-        host.act(&create(global("tartan1", text))).unwrap();
+        host.apply_step(&create(global("tartan1", text))).unwrap();
     }
-    host.act(&remove(bridge())).unwrap();
+    host.apply_step(&remove(bridge())).unwrap();
     assert!(sourced().iter().all(|route| host.rows.get(&route.key()) == Some(route)));
 }
 
 #[test]
-fn link_takes_along_what_is_on_it_and_routes_from_its_ipv4_addresses() {
+fn removing_link_removes_its_rows_and_routes_from_its_ipv4_addresses() {
     let mut host = busy();
-    host.act(&remove(bridge())).unwrap();
+    host.apply_step(&remove(bridge())).unwrap();
     assert_eq!(texts(&host), ["route fd03::/64 dev tartan1 src fd00::1"]);
 }
 
@@ -149,57 +150,58 @@ fn bridge_releases_its_ports() {
     let port = Link { master: Some(name("tartan0")), ..link("tt00000000000a", LinkKind::Veth) };
     let mut host = host_with([bridge(), Row::Link(port.clone())]);
     assert_eq!(host.rows.link(&port.name).unwrap().master, port.master);
-    host.act(&remove(bridge())).unwrap();
+    host.apply_step(&remove(bridge())).unwrap();
     assert_eq!(host.rows.link(&port.name).unwrap().master, None);
 }
 
 #[test]
-fn links_are_made_once_and_on_bridges_only() {
+fn links_must_be_unique_and_masters_must_be_bridges() {
     let vx = |text, local, port| Row::Link(link(text, vxlan(1, local, port)));
     let mut host = host_with([bridge(), vx("tartan.1", "192.0.2.1", 8472)]);
-    assert_eq!(host.act(&create(bridge())), Err(StepError::Exists));
-    assert_eq!(host.act(&create(Row::Link(link("eth0", LinkKind::Bridge)))), Err(StepError::Exists));
-    assert_eq!(host.act(&create(vx("tartan.1", "192.0.2.1", 8472))), Err(StepError::Exists));
-    assert_eq!(host.act(&create(vx("tartan.2", "192.0.2.9", 8472))), Err(StepError::SameTunnel));
-    assert_eq!(host.act(&create(vx("tartan.2", "192.0.2.9", 8479))), Ok(()));
-    assert_eq!(host.act(&create(vx("tart6.1", "2001:db8::1", 8472))), Ok(()));
+    assert_eq!(host.apply_step(&create(bridge())), Err(StepError::Exists));
+    assert_eq!(host.apply_step(&create(Row::Link(link("eth0", LinkKind::Bridge)))), Err(StepError::Exists));
+    assert_eq!(host.apply_step(&create(vx("tartan.1", "192.0.2.1", 8472))), Err(StepError::Exists));
+    assert_eq!(host.apply_step(&create(vx("tartan.2", "192.0.2.9", 8472))), Err(StepError::SameTunnel));
+    assert_eq!(host.apply_step(&create(vx("tartan.2", "192.0.2.9", 8479))), Ok(()));
+    assert_eq!(host.apply_step(&create(vx("tart6.1", "2001:db8::1", 8472))), Ok(()));
     let port = |master: &str| Link { master: Some(name(master)), ..link("tt00000000000a", LinkKind::Veth) };
-    assert_eq!(host.act(&create(Row::Link(port("tartan9")))), Err(StepError::NoLink));
-    assert_eq!(host.act(&create(Row::Link(port("tartan.1")))), Err(StepError::NoLink));
+    assert_eq!(host.apply_step(&create(Row::Link(port("tartan9")))), Err(StepError::NoLink));
+    assert_eq!(host.apply_step(&create(Row::Link(port("tartan.1")))), Err(StepError::NoLink));
     assert_eq!(
-        host.act(&create(Row::Link(Link { peer: None, ..port("tartan0") }))),
+        host.apply_step(&create(Row::Link(Link { peer: None, ..port("tartan0") }))),
         Err(StepError::NoNamespace)
     );
-    assert_eq!(host.act(&change(&host, Row::Link(port("tartan0")))), Err(StepError::Gone));
+    assert_eq!(host.apply_step(&change(&host, Row::Link(port("tartan0")))), Err(StepError::Gone));
     let nested = Link { master: Some(name("tartan0")), ..link("tartan1", LinkKind::Bridge) };
-    let refused = host.act(&create(Row::Link(nested)));
+    let refused = host.apply_step(&create(Row::Link(nested)));
     assert!(matches!(refused, Err(StepError::Kernel { errno: 40, .. })), "{refused:?}");
 }
 
 #[test]
-fn a_limit_stays_while_its_link_is_down_and_goes_with_it() {
+fn rate_limit_survives_link_down_but_not_link_removal() {
     let mut host = host_with([bridge(), qdisc("tartan0", 125_000)]);
-    host.act(&change(&host, Row::Link(Link { up: false, ..link("tartan0", LinkKind::Bridge) }))).unwrap();
+    host.apply_step(&change(&host, Row::Link(Link { up: false, ..link("tartan0", LinkKind::Bridge) })))
+        .unwrap();
     assert_eq!(texts(&host), ["qdisc tbf rate 125000bps burst 100ms limit 131072b dev tartan0"]);
-    host.act(&change(&host, qdisc("tartan0", 250_000))).unwrap();
+    host.apply_step(&change(&host, qdisc("tartan0", 250_000))).unwrap();
     assert_eq!(texts(&host), ["qdisc tbf rate 250000bps burst 100ms limit 131072b dev tartan0"]);
-    host.act(&remove(bridge())).unwrap();
-    assert_eq!(host, bare());
+    host.apply_step(&remove(bridge())).unwrap();
+    assert_eq!(host, empty_host());
 }
 
 #[test]
-fn rows_want_their_link() {
-    let mut host = bare();
+fn creating_a_row_requires_its_link() {
+    let mut host = empty_host();
     let rows = [global("tartan0", OWN), neighbor("tartan0", "10.0.1.5", 5), fdb("tartan0", "192.0.2.2")];
     let others = [qdisc("tartan0", 125_000), Row::Route(route("10.2.0.0/24", over("tartan0"), None))];
     for row in rows.into_iter().chain(others) {
-        assert_eq!(host.act(&create(row.clone())), Err(StepError::NoLink));
-        assert_eq!(host.act(&remove(row)), Ok(()));
+        assert_eq!(host.apply_step(&create(row.clone())), Err(StepError::NoLink));
+        assert_eq!(host.apply_step(&remove(row)), Ok(()));
     }
 }
 
 #[test]
-fn link_that_is_down_takes_all_but_routes() {
+fn link_that_is_down_accepts_all_rows_except_routes() {
     let down = Link { up: false, ..link("tartan.1", vxlan(1, "192.0.2.1", 8472)) };
     let on = ["10.0.1.5", "fd00::5"].map(|text| neighbor("tartan.1", text, 5));
     let rows = [
@@ -211,56 +213,62 @@ fn link_that_is_down_takes_all_but_routes() {
     let mut host = host_with(rows.into_iter().chain(on));
     for dst in ["10.2.0.0/24", "fd02::/64"] {
         let route = route(dst, over("tartan.1"), None);
-        assert_eq!(host.act(&create(Row::Route(route))), Err(StepError::NotReady));
+        assert_eq!(host.apply_step(&create(Row::Route(route))), Err(StepError::NotReady));
     }
 }
 
 #[test]
-fn routes_want_their_source_and_no_gateway_of_their_own() {
+fn routes_require_a_local_source_and_a_non_local_gateway() {
     let mut host = busy();
     let from = |dst, kind, source| create(Row::Route(route(dst, kind, Some(ip(source)))));
-    assert_eq!(host.act(&from("10.4.0.0/24", over("tartan1"), "10.0.1.9")), Err(StepError::NotReady));
-    assert_eq!(host.act(&from("fd04::/64", over("tartan1"), "fd00::9")), Err(StepError::NotReady));
-    assert_eq!(host.act(&from("10.4.0.0/24", RouteKind::Blackhole, "10.0.1.9")), Ok(()));
-    assert_eq!(host.act(&from("fd04::/64", RouteKind::Blackhole, "fd00::9")), Err(StepError::NotReady));
-    host.act(&create(address("tartan0", "fe80::1/64", Scope::Link))).unwrap();
+    assert_eq!(host.apply_step(&from("10.4.0.0/24", over("tartan1"), "10.0.1.9")), Err(StepError::NotReady));
+    assert_eq!(host.apply_step(&from("fd04::/64", over("tartan1"), "fd00::9")), Err(StepError::NotReady));
+    assert_eq!(host.apply_step(&from("10.4.0.0/24", RouteKind::Blackhole, "10.0.1.9")), Ok(()));
+    assert_eq!(
+        host.apply_step(&from("fd04::/64", RouteKind::Blackhole, "fd00::9")),
+        Err(StepError::NotReady)
+    );
+    host.apply_step(&create(address("tartan0", "fe80::1/64", Scope::Link))).unwrap();
     let via =
         |dst, gateway| create(Row::Route(route(dst, RouteKind::via(ip(gateway), name("tartan1")), None)));
-    assert_eq!(host.act(&via("10.5.0.0/24", "10.0.1.1")), Err(StepError::NotReady));
-    assert_eq!(host.act(&via("fd05::/64", "fd00::1")), Err(StepError::NotReady));
-    assert_eq!(host.act(&via("fd05::/64", "fe80::1")), Ok(()));
-    // Both are reached by the other link, one by a route of ours, one by the kernel's.
-    assert_eq!(host.act(&via("fd06::/64", "fd02::9")), Err(StepError::NotReady));
-    assert_eq!(host.act(&via("fd06::/64", "fd00::9")), Err(StepError::NotReady));
-    assert_eq!(host.act(&from("fd06::/64", over("tartan1"), "fe80::1")), Err(StepError::NotReady));
-    assert_eq!(host.act(&via("fd06::/64", "fd03::9")), Ok(()));
+    assert_eq!(host.apply_step(&via("10.5.0.0/24", "10.0.1.1")), Err(StepError::NotReady));
+    assert_eq!(host.apply_step(&via("fd05::/64", "fd00::1")), Err(StepError::NotReady));
+    assert_eq!(host.apply_step(&via("fd05::/64", "fe80::1")), Ok(()));
+    // Both gateways are reached through the other link: one by Tartan's route, one by the kernel's connected route.
+    assert_eq!(host.apply_step(&via("fd06::/64", "fd02::9")), Err(StepError::NotReady));
+    assert_eq!(host.apply_step(&via("fd06::/64", "fd00::9")), Err(StepError::NotReady));
+    assert_eq!(host.apply_step(&from("fd06::/64", over("tartan1"), "fe80::1")), Err(StepError::NotReady));
+    assert_eq!(host.apply_step(&via("fd06::/64", "fd03::9")), Ok(()));
 }
 
 #[test]
-fn routes_are_made_once_and_changed_at_will() {
+fn existing_route_can_be_replaced_but_not_created_again() {
     let mut host = busy();
     for (dst, connected) in [("10.2.0.0/24", "10.0.1.0/24"), ("fd02::/64", "fd00::/64")] {
         let blackhole = |dst| Row::Route(route(dst, RouteKind::Blackhole, None));
-        assert_eq!(host.act(&create(blackhole(dst))), Err(StepError::Exists));
-        assert_eq!(host.act(&change(&host, blackhole(dst))), Ok(()));
+        assert_eq!(host.apply_step(&create(blackhole(dst))), Err(StepError::Exists));
+        assert_eq!(host.apply_step(&change(&host, blackhole(dst))), Ok(()));
         assert_eq!(host.rows.get(&blackhole(dst).key()), Some(&blackhole(dst)));
-        // The kernel's own route to the network of an address has the metric of ours for IPv4 only.
+        // The kernel's connected route conflicts with Tartan's route only in IPv4, where both have the same metric.
         let free = if connected.contains(':') { Ok(()) } else { Err(StepError::Exists) };
-        assert_eq!(host.act(&create(blackhole(connected))), free);
+        assert_eq!(host.apply_step(&create(blackhole(connected))), free);
     }
-    assert_eq!(host.act(&change(&host, Row::Route(route("10.9.0.0/24", over("tartan0"), None)))), Ok(()));
+    assert_eq!(
+        host.apply_step(&change(&host, Row::Route(route("10.9.0.0/24", over("tartan0"), None)))),
+        Ok(())
+    );
 }
 
 #[test]
-fn ipv6_route_that_cannot_be_changed_is_gone() {
+fn failed_change_can_remove_an_ipv6_route() {
     let down = Link { up: false, ..link("tartan8", LinkKind::Bridge) };
     let cases = [("tartan9", StepError::NoLink, true), ("tartan8", StepError::NotReady, false)];
     for (on, error, stays_ipv6) in cases {
         for (dst, stays) in [("10.2.0.0/24", true), ("fd02::/64", stays_ipv6)] {
             let mut host = busy();
-            host.act(&create(Row::Link(down.clone()))).unwrap();
+            host.apply_step(&create(Row::Link(down.clone()))).unwrap();
             let to = Row::Route(route(dst, over(on), None));
-            assert_eq!(host.act(&change(&host, to.clone())), Err(error.clone()));
+            assert_eq!(host.apply_step(&change(&host, to.clone())), Err(error.clone()));
             assert_eq!(host.rows.get(&to.key()).is_some(), stays);
         }
     }
@@ -269,31 +277,31 @@ fn ipv6_route_that_cannot_be_changed_is_gone() {
 #[test]
 fn addresses_keep_scope_and_ipv6_length() {
     let mut host = busy();
-    host.act(&create(address("tartan0", OWN, Scope::Link))).unwrap();
-    host.act(&create(global("tartan0", "fd00::1/128"))).unwrap();
+    host.apply_step(&create(address("tartan0", OWN, Scope::Link))).unwrap();
+    host.apply_step(&create(global("tartan0", "fd00::1/128"))).unwrap();
     assert_eq!(host, busy());
-    host.act(&create(global("tartan0", "10.0.1.1/32"))).unwrap();
+    host.apply_step(&create(global("tartan0", "10.0.1.1/32"))).unwrap();
     assert_eq!(host.rows.len(), busy().rows.len() + 1);
 }
 
 #[test]
 fn forwarding_entries_have_the_family_of_their_device() {
     let mut host = host_with([bridge(), Row::Link(link("tartan.1", vxlan(1, "192.0.2.1", 8472)))]);
-    let refused = host.act(&create(fdb("tartan.1", "2001:db8::2")));
+    let refused = host.apply_step(&create(fdb("tartan.1", "2001:db8::2")));
     assert!(matches!(refused, Err(StepError::Kernel { errno: 97, .. })), "{refused:?}");
-    assert_eq!(host.act(&create(fdb("tartan0", "192.0.2.2"))), Ok(()));
+    assert_eq!(host.apply_step(&create(fdb("tartan0", "192.0.2.2"))), Ok(()));
     assert_eq!(texts(&host), [""; 0]);
 }
 
 #[test]
-fn settings_of_a_link_want_the_link() {
+fn link_sysctl_requires_the_link() {
     let set = |link: &str| create(Row::Sysctl(Sysctl { key: SysctlKey::AcceptRa(name(link)), value: 2 }));
-    assert_eq!(bare().act(&set("eth9")), Err(StepError::NoLink));
-    assert_eq!(bare().act(&set("eth0")), Ok(()));
+    assert_eq!(empty_host().apply_step(&set("eth9")), Err(StepError::NoLink));
+    assert_eq!(empty_host().apply_step(&set("eth0")), Ok(()));
 }
 
 #[test]
-fn a_plan_reads_from_the_ground_up_and_from_the_roof_down() {
+fn plan_creates_in_dependency_order_and_removes_in_reverse() {
     let port = Link { master: Some(name("tartan0")), ..link("tt00000000000a", LinkKind::Veth) };
     let on = global("tartan0", "10.0.1.2/24");
     let routes = ["10.2.0.0/24", "10.6.0.0/24"].map(|dst| Row::Route(route(dst, over("tartan0"), None)));
@@ -314,7 +322,7 @@ fn a_plan_reads_from_the_ground_up_and_from_the_roof_down() {
 }
 
 #[test]
-fn a_device_of_another_name_makes_way() {
+fn conflicting_vxlan_device_is_removed_first() {
     let device = |name| Row::Link(link(name, vxlan(1, "192.0.2.1", 8472)));
     let route = |on| Row::Route(route("10.2.0.0/24", over(on), None));
     let host = host_with([device("zz0"), route("zz0")]);
@@ -338,10 +346,10 @@ fn replaced_link_comes_back_with_everything_on_it() {
 fn veth_without_its_other_end_is_left_out() {
     let end = Link { peer: None, ..link("tt00000000000a", LinkKind::Veth) };
     let want = Rows::from_iter([Row::Link(end), global("tt00000000000a", OWN)]);
-    assert_eq!(diff(&want, &bare()), []);
+    assert_eq!(diff(&want, &empty_host()), []);
 }
 
-/// The guard's answer to the last of these steps.
+/// Returns why the ownership check refuses the last step, or an empty string if it allows that step.
 fn refusal(host: &KernelState, steps: &[Step]) -> String {
     let (_, refused) = guard(steps.to_vec(), host, &NetnsRole::Node);
     let last = refused.last().filter(|refusal| Some(&refusal.step) == steps.last());
@@ -401,11 +409,11 @@ fn refusals_say_why() {
 fn a_port_of_a_foreign_bridge_is_refused() {
     let port = Link { master: Some(uplink()), ..link("tt00000000000a", LinkKind::Veth) };
     let expected = "interface eth0 is not managed by tartan";
-    assert_eq!(refusal(&bare(), &[create(Row::Link(port))]), expected);
+    assert_eq!(refusal(&empty_host(), &[create(Row::Link(port))]), expected);
 }
 
 #[test]
-fn names_of_ours_pass_and_others_do_not() {
+fn guard_allows_only_tartan_interface_names() {
     for (text, ours) in [
         ("tartan.1", true),
         ("tartan.16777215", true),
@@ -421,14 +429,14 @@ fn names_of_ours_pass_and_others_do_not() {
         ("tt0123456789xy", false),
         ("eth1", false),
     ] {
-        let passes = refusal(&bare(), &[create(Row::Link(link(text, LinkKind::Bridge)))]).is_empty();
+        let passes = refusal(&empty_host(), &[create(Row::Link(link(text, LinkKind::Bridge)))]).is_empty();
         assert_eq!(passes, ours, "{text}");
     }
 }
 
 #[test]
-fn of_the_loopback_interface_own_addresses_and_ipv6_pass() {
-    let up = KernelState { foreign: [(name("lo"), ForeignLink { up: true })].into(), ..bare() };
+fn guard_allows_only_host_addresses_and_enabling_ipv6_on_loopback() {
+    let up = KernelState { foreign: [(name("lo"), ForeignLink { up: true })].into(), ..empty_host() };
     let own = create(global("lo", "10.1.0.0/32"));
     assert_eq!(refusal(&up, std::slice::from_ref(&own)), "");
     let setting = |key, value| create(Row::Sysctl(Sysctl { key, value }));
@@ -448,33 +456,36 @@ fn of_the_loopback_interface_own_addresses_and_ipv6_pass() {
 }
 
 #[test]
-fn a_pod_has_its_own_names_and_its_default_route() {
+fn guard_allows_any_link_name_and_default_route_in_a_pod() {
     let end = Link { alias: Box::default(), ..link("net1", LinkKind::Veth) };
     let steps = vec![create(Row::Link(end)), create(Row::Route(route("0.0.0.0/0", over("net1"), None)))];
-    assert_eq!(guard(steps.clone(), &bare(), &NetnsRole::Pod), (steps, vec![]));
+    assert_eq!(guard(steps.clone(), &empty_host(), &NetnsRole::Pod), (steps, vec![]));
 }
 
 #[test]
-fn settings_are_never_taken_back() {
+fn sysctls_are_never_reverted() {
     let setting = Row::Sysctl(Sysctl { key: SysctlKey::Ipv4Forward, value: 1 });
     assert_eq!(diff(&Rows::default(), &host_with([setting])), []);
 }
 
-/// To each destination by both bridges.
-fn shared(dst: &str, gateways: [&str; 2]) -> Row {
+/// Returns a multipath route to `dst` with one next hop on each bridge.
+fn multipath_route(dst: &str, gateways: [&str; 2]) -> Row {
     let [first, second] = gateways.map(ip);
     let heavy = NextHop { weight: NonZeroU8::new(3).unwrap(), ..NextHop::new(second, name("tartan1")) };
     let next_hops = NextHops::new([heavy, NextHop::new(first, name("tartan0"))]).unwrap();
     Row::Route(route(dst, RouteKind::Via { next_hops }, None))
 }
 
-fn by_both() -> [Row; 2] {
-    [shared("10.7.0.0/24", ["10.2.0.9", "10.9.0.9"]), shared("fd07::/64", ["fd02::9", "fd09::9"])]
+fn multipath_routes() -> [Row; 2] {
+    [
+        multipath_route("10.7.0.0/24", ["10.2.0.9", "10.9.0.9"]),
+        multipath_route("fd07::/64", ["fd02::9", "fd09::9"]),
+    ]
 }
 
 #[test]
-fn routes_read_as_iproute2_writes_them() {
-    let [several, _] = by_both();
+fn routes_display_in_iproute2_syntax() {
+    let [several, _] = multipath_routes();
     let expected = "route 10.7.0.0/24 nexthop via 10.2.0.9 dev tartan0 weight 1 onlink \
                     nexthop via 10.9.0.9 dev tartan1 weight 3 onlink";
     assert_eq!(several.to_string(), expected);
@@ -494,7 +505,7 @@ fn next_hops_are_a_set() {
     assert_eq!(NextHops::new(some), NextHops::new([hop("10.0.0.1", 1), hop("10.0.0.2", 5)]));
 }
 
-/// IPv4, then IPv6.
+/// Each case lists the expected number of remaining next hops for the IPv4 route and for the IPv6 route.
 #[test]
 fn a_route_lives_as_long_as_one_of_its_next_hops() {
     let down = |text| Row::Link(Link { up: false, ..link(text, LinkKind::Bridge) });
@@ -506,9 +517,9 @@ fn a_route_lives_as_long_as_one_of_its_next_hops() {
     ];
     for (steps, left) in cases {
         let mut host = busy();
-        by_both().iter().for_each(|row| host.act(&create(row.clone())).unwrap());
-        steps.iter().for_each(|step| host.act(step).unwrap());
-        let next_hops = by_both().map(|row| match host.rows.get(&row.key()) {
+        multipath_routes().iter().for_each(|row| host.apply_step(&create(row.clone())).unwrap());
+        steps.iter().for_each(|step| host.apply_step(step).unwrap());
+        let next_hops = multipath_routes().map(|row| match host.rows.get(&row.key()) {
             Some(Row::Route(route)) => route.next_hops().len(),
             _ => 0,
         });
@@ -523,14 +534,14 @@ fn a_route_is_made_without_the_next_hops_whose_links_are_down() {
         Row::Route(route("10.7.0.0/24", RouteKind::Via { next_hops: NextHops::new(hops).unwrap() }, None))
     };
     let want = Rows::from_iter([by(&["eth0", "eth1"])]);
-    let mut host = bare();
+    let mut host = empty_host();
     for (other, expected) in
         [(None, "eth0"), (Some(false), "eth0"), (Some(true), "eth0 eth1"), (Some(false), "eth0 eth1")]
     {
         host.foreign.extend(other.map(|up| (name("eth1"), ForeignLink { up })));
         let (steps, refused) = guard(diff(&want, &host), &host, &NetnsRole::Node);
         assert_eq!(refused, []);
-        steps.iter().for_each(|step| host.act(step).unwrap());
+        steps.iter().for_each(|step| host.apply_step(step).unwrap());
         let links: Vec<&str> = expected.split(' ').collect();
         assert_eq!(host.rows, Rows::from_iter([by(&links)]), "{other:?}");
         assert_eq!(diff(&want, &host), []);
@@ -538,12 +549,14 @@ fn a_route_is_made_without_the_next_hops_whose_links_are_down() {
 }
 
 #[test]
-fn every_next_hop_on_a_link_of_others_is_checked() {
-    let astray = NextHop::new(ip("10.7.0.9"), uplink());
-    let next_hops = NextHops::new([NextHop::new(ip("10.2.0.9"), name("tartan0")), astray.clone()]).unwrap();
+fn every_next_hop_on_an_unmanaged_link_is_checked() {
+    let invalid_hop = NextHop::new(ip("10.7.0.9"), uplink());
+    let next_hops =
+        NextHops::new([NextHop::new(ip("10.2.0.9"), name("tartan0")), invalid_hop.clone()]).unwrap();
     let steps = vec![create(Row::Route(route("10.7.0.0/24", RouteKind::Via { next_hops }, None)))];
     let (passed, refused) = guard(steps, &busy(), &NetnsRole::Node);
     assert_eq!(passed, []);
-    let reason = RefusalReason::OverNextHop { dst: "10.7.0.0/24".parse().unwrap(), gateway: astray.gateway };
+    let reason =
+        RefusalReason::OverNextHop { dst: "10.7.0.0/24".parse().unwrap(), gateway: invalid_hop.gateway };
     assert_eq!(refused.into_iter().map(|refusal| refusal.reason).collect::<Vec<_>>(), [reason]);
 }

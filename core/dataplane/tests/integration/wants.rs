@@ -1,9 +1,12 @@
-//! Random wants that a kernel can have: everything stands on a wanted link, routes on links that are up.
+//! Generates random, valid desired kernel states: every object is on a desired link, and routes use links that are up.
 
 use std::net::IpAddr;
 use std::num::NonZeroU8;
 
 use proptest::prelude::*;
+use tartan_dataplane::antispoof::{MACS, NODES};
+use tartan_dataplane::host_ports::Forwarding;
+use tartan_dataplane::masquerade::NOT_MASQUERADED;
 use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::policy::{
     AddressBinding, AddressSet, AddressSetId, Direction, Epoch, FailsafeRule, HostBinding, Identity,
@@ -15,12 +18,12 @@ use tartan_model::{Family, IfName, Mtu};
 
 use crate::rows::{address, fdb, flood, ip, link, mac, neighbor, port_mac, qdisc, route, uplink, vxlan};
 
-/// Dice thrown beforehand, so that a failing case shrinks; when they run out each shows 0.
+/// Random numbers that are generated in advance, so that proptest can shrink a failing case. Yields 0 when exhausted.
 #[derive(Debug, Clone)]
 pub(crate) struct Dice(std::vec::IntoIter<u8>);
 
 impl Dice {
-    /// One of `sides` numbers from 0.
+    /// Returns a random number below `sides`.
     pub(crate) fn roll(&mut self, sides: u8) -> u8 {
         self.0.next().unwrap_or(0) % sides
     }
@@ -68,40 +71,43 @@ fn want_sysctls(dice: &mut Dice) -> Vec<Row> {
         .to_vec()
 }
 
-/// No ruleset at times, and then no elements.
+/// Returns a random nftables ruleset with set elements, or nothing.
 fn want_filter(dice: &mut Dice) -> Vec<Row> {
     let mut rows = Vec::new();
     if dice.is() {
         let [masquerade, isolation, judged, host_ports] = [(); 4].map(|()| dice.is());
-        let parts = Parts { masquerade, isolation, judged, host_ports, ..Parts::default() };
+        let parts = Parts { masquerade, isolation, bridge_policy: judged, host_ports, ..Parts::default() };
         let refuses_plain = dice.is();
-        rows.push(Row::Ruleset(Ruleset { intact: true, parts: Some(parts), refuses_plain }));
+        rows.push(Row::Ruleset(Ruleset {
+            intact: true,
+            parts: Some(parts),
+            refuses_plain,
+            features: Vec::new(),
+        }));
         rows.extend(want_ranges(dice));
-        // One port, of one pod or another.
+        // At most one host port, forwarded to a random pod.
         let to = dice.pick(&["10.1.0.2:80", "10.1.0.3:80", "[fd00::2]:80"]).filter(|_| dice.is());
-        let port = |to: &str| ElementValue::HostPort {
+        let port = |to: &str| Forwarding {
             protocol: Protocol::Tcp,
             address: None,
             port: 8080,
             to: to.parse().unwrap(),
         };
-        let port = to.map(|to| Element { table: TableFamily::Inet, value: port(to) });
-        rows.extend(port.map(Row::Element));
-        let pod = "tt00000000000a".parse().unwrap();
-        let members = [
-            ElementValue::Mac(pod, mac(1)),
-            ElementValue::Node(ip("192.0.2.2")),
-            ElementValue::Node(ip("2001:db8::2")),
-        ];
+        rows.extend(to.map(|to| port(to).row()));
+        let pod: IfName = "tt00000000000a".parse().unwrap();
         for table in [TableFamily::Bridge, TableFamily::Inet] {
-            let some = members.iter().filter(|_| dice.is()).cloned();
-            rows.extend(some.map(|member| Row::Element(Element { table, value: member })));
+            let elements = [
+                MACS.element(table, (pod.clone(), mac(1))),
+                NODES.element(table, (ip("192.0.2.2"),)),
+                NODES.element(table, (ip("2001:db8::2"),)),
+            ];
+            rows.extend(elements.into_iter().filter(|_| dice.is()));
         }
     }
     rows
 }
 
-/// No table of policies at times; in it, all refers to what is wanted too.
+/// Returns a random policy table without dangling references, or nothing.
 fn want_policy(dice: &mut Dice) -> Vec<PolicyRow> {
     if !dice.is() {
         return Vec::new();
@@ -120,7 +126,7 @@ fn want_policy(dice: &mut Dice) -> Vec<PolicyRow> {
     let identities: Vec<IdentityId> = (0..4).filter(|_| dice.is()).map(IdentityId).collect();
     let mut made = Vec::new();
     for id in identities {
-        // What an identity is like is in its number, but its ports may have been changed by somebody.
+        // The ID determines the rules' stage and direction. Their ports vary, as if another process had changed them.
         let Some(otherwise) = dice.pick(&remotes) else { break };
         let clients = PortClass::ALL;
         let class = |peers| PortClass { protocol: 6, first: 80, last: 90, clients, peers };
@@ -137,7 +143,7 @@ fn want_policy(dice: &mut Dice) -> Vec<PolicyRow> {
             rows.push(PolicyRow::Own(LocalPodAddress {
                 address,
                 is_isolated: dice.is(),
-                is_judged_to_node: dice.is(),
+                filters_egress_to_node: dice.is(),
             }));
         }
     }
@@ -145,14 +151,14 @@ fn want_policy(dice: &mut Dice) -> Vec<PolicyRow> {
     rows
 }
 
-/// One range or another.
+/// Returns an address set with up to two ranges.
 fn want_addresses(dice: &mut Dice, id: AddressSetId) -> PolicyRow {
     let range = |range: &str| (ip(&format!("10.{range}.0.0")), ip(&format!("10.{range}.0.255")));
     let ranges: Vec<_> = ["4", "5"].into_iter().filter(|_| dice.is()).map(range).collect();
     PolicyRow::AddressSet(AddressSet { id, ranges: ranges.into() })
 }
 
-/// A link, all others, and one of two ports that share connections.
+/// Returns random host policies for the uplink and all other links, and at most one of two overlapping failsafe rules.
 fn want_host(dice: &mut Dice, stage: Stage, identities: &[IdentityId]) -> Vec<PolicyRow> {
     let mut rows = Vec::new();
     let identities: Vec<IdentityId> =
@@ -181,7 +187,7 @@ fn want_remotes(dice: &mut Dice, id: PeerSetId, sets: &[AddressSetId]) -> Vec<Po
     let row = PeerSet { id, direction, by_packet: false, is_logged, ranges, otherwise, tiers };
     let mut rows = vec![PolicyRow::PeerSet(row)];
     for address in some(dice, &["10.0.1.6", "10.0.1.7", "fd00::6"]) {
-        rows.push(PolicyRow::PeerSetEntry(Remote { set: id, address, judgement: judgement(dice) }));
+        rows.push(PolicyRow::PeerSetEntry(Remote { set: id, address, verdict: judgement(dice) }));
     }
     rows
 }
@@ -202,7 +208,7 @@ fn judgement(dice: &mut Dice) -> StageVerdict {
     if dice.is() { StageVerdict::Allow } else { StageVerdict::Deny }
 }
 
-/// Keys for some peers, and policies at times.
+/// Returns random IPsec states and policies.
 fn want_xfrm(dice: &mut Dice) -> Vec<XfrmRow> {
     let mut rows = Vec::new();
     for (source, destination) in [("192.0.2.1", "192.0.2.2"), ("2001:db8::1", "2001:db8::2")] {
@@ -219,15 +225,15 @@ fn want_xfrm(dice: &mut Dice) -> Vec<XfrmRow> {
     rows
 }
 
-/// What one want has of these may share addresses with what another has.
+/// Returns a random exemption from masquerading. Its range may overlap the one in another desired state.
 fn want_ranges(dice: &mut Dice) -> Option<Row> {
-    let to = dice.pick(&["10.0.0.0/8", "10.1.0.0/16", "10.1.2.0/24"].map(|range| range.parse().unwrap()));
-    let member = ElementValue::NoMasquerade("10.244.0.0/16".parse().unwrap(), to?);
-    dice.is().then_some(Row::Element(Element { table: TableFamily::Inet, value: member }))
+    let range = |text: &str| text.parse::<tartan_model::Cidr>().unwrap();
+    let to = dice.pick(&["10.0.0.0/8", "10.1.0.0/16", "10.1.2.0/24"].map(range))?;
+    dice.is().then(|| NOT_MASQUERADED.element(TableFamily::Inet, (range("10.244.0.0/16"), to)))
 }
 
 fn want_links(dice: &mut Dice) -> Vec<Link> {
-    // `tartan1` is a bridge at times and at times not, so that a bridge with ports has to be made anew.
+    // `tartan1` is randomly a bridge or a VXLAN device, so that a bridge with ports must sometimes be replaced.
     let second = if dice.is() { vxlan_kind(dice, 9, "192.0.2.1") } else { LinkKind::Bridge };
     let mut kinds = vec![("tartan0", LinkKind::Bridge), ("tartan1", second)];
     kinds.push(("tartan.1", vxlan_kind(dice, 1, "192.0.2.1")));
@@ -266,7 +272,7 @@ fn want_on(dice: &mut Dice, link: &Link) -> Vec<Row> {
     let gateway = [None, None, Some(Scope::Link), Some(Scope::Global)];
     let own = [None, Some("10.0.1.1/24"), Some("10.0.1.1/32")];
     let own_ipv6 = [None, Some("fd00::1/64"), Some("fd00::1/128")];
-    // Settings are never taken back, so they are the same kinds in every want.
+    // Sysctls are never reverted, so every desired state sets the same ones.
     let settings = [SysctlKey::LinkForward(link.name.clone()), SysctlKey::DisableIpv6(link.name.clone())];
     let mut rows: Vec<Row> =
         settings.map(|key| Row::Sysctl(Sysctl { key, value: dice.roll(2).into() })).into();
@@ -285,7 +291,7 @@ fn want_on(dice: &mut Dice, link: &Link) -> Vec<Row> {
         rows.extend(dice.pick(&remotes).filter(|_| dice.is()).map(|dst| fdb(on, dst)));
         rows.extend(remotes.iter().filter(|_| dice.is()).map(|dst| flood(on, dst)));
     }
-    // Of two ports that want one address the last has it.
+    // If two bridge ports claim the same MAC address, the last one wins.
     rows.extend(link.master.iter().filter(|_| dice.is()).map(|bridge| port_mac(bridge.as_str(), on)));
     rows
 }
@@ -297,7 +303,7 @@ fn want_routes(dice: &mut Dice, up: &[IfName], sources: &[IpAddr]) -> Vec<Row> {
 }
 
 fn want_route(dice: &mut Dice, dst: &str, up: &[IfName], sources: &[IpAddr]) -> Option<Route> {
-    // No route of these leads to the IPv6 next hop by another link, which would forbid it.
+    // No generated route covers the IPv6 gateway: one on another link would make the kernel reject the next hop.
     let gateway = ip(if dst.contains(':') { "fd09::9" } else { "10.2.0.9" });
     let kind = match (dice.roll(5), dice.pick(up)) {
         (0, _) => return None,
@@ -309,15 +315,38 @@ fn want_route(dice: &mut Dice, dst: &str, up: &[IfName], sources: &[IpAddr]) -> 
     let family = Family::of(gateway);
     let ours: Vec<IpAddr> = sources.iter().copied().filter(|source| Family::of(*source) == family).collect();
     let source = dice.pick(&ours).filter(|_| dice.is());
-    let metric = if dice.roll(4) == 3 { 8400 } else { Route::usual_metric(family) };
+    let metric = if dice.roll(4) == 3 { 8400 } else { Route::default_metric(family) };
     Some(Route { metric, ..route(dst, kind, source) })
 }
 
-/// One to three next hops, most of them on links of their own.
+/// Returns a route target with one to three next hops, usually on different links.
 fn several(dice: &mut Dice, gateway: IpAddr, link: IfName, up: &[IfName]) -> RouteKind {
     let more: Vec<IfName> = (0..2).filter_map(|_| dice.pick(up)).collect();
     let weight = NonZeroU8::new(1 + dice.roll(2)).unwrap();
     let hops = more.into_iter().map(|link| NextHop { weight, ..NextHop::new(gateway, link) });
     let next_hops = NextHops::new(hops.chain([NextHop::new(gateway, link)])).unwrap();
     RouteKind::Via { next_hops }
+}
+
+#[test]
+fn elements_keep_the_json_form_of_support_bundles() {
+    use serde_json::json;
+    use tartan_dataplane::nftables::TableFamily::Inet;
+
+    let address: IpAddr = "232.0.0.1".parse().unwrap();
+    let link: IfName = "tt0".parse().unwrap();
+    let protocol = Protocol::Udp;
+    let forwarding = Forwarding { protocol, address: None, port: 53, to: "10.0.0.2:54".parse().unwrap() };
+    let receivers = &strays::RECEIVERS[Family::Ipv6];
+    for (row, expected) in [
+        (NODES.element(Inet, (address,)), json!({"node": "232.0.0.1"})),
+        (antispoof::CONTROL_PORTS.element(Inet, (protocol, 6783_u16)), json!({"control": [protocol, 6783]})),
+        (receivers.element(Inet, (link, address)), json!({"receiver": ["tt0", Family::Ipv6, "232.0.0.1"]})),
+        (
+            forwarding.row(),
+            json!({"hostport": {"protocol": protocol, "address": null, "port": 53, "to": "10.0.0.2:54"}}),
+        ),
+    ] {
+        assert_eq!(serde_json::to_value(row).unwrap(), json!({"table": "inet", "value": expected}));
+    }
 }

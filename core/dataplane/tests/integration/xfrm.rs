@@ -1,4 +1,4 @@
-//! IPsec as rows: keys change without a loss, are never shown, and the guard keeps policies narrow.
+//! IPsec tests: rekeying loses no packets, keys are never printed, and overly broad policies are refused.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tartan_dataplane::*;
 
-/// The nodes' addresses, of one family in each pair.
+/// The addresses of two nodes, once in IPv4 and once in IPv6.
 const PAIRS: [[&str; 2]; 2] = [["192.0.2.1", "192.0.2.2"], ["2001:db8::1", "2001:db8::2"]];
 const PORT: u16 = 8472;
 
@@ -30,7 +30,7 @@ fn policy(source: IpAddr, destination: IpAddr, port: u16) -> Row {
     Row::Xfrm(XfrmRow::Policy(XfrmPolicy { source, destination, port }))
 }
 
-/// A node with its kernel.
+/// A node with a simulated kernel and the IPsec state for one peer.
 struct Node {
     own: IpAddr,
     other: IpAddr,
@@ -55,7 +55,7 @@ impl Node {
         steps
     }
 
-    /// The SPIs of the states between two addresses.
+    /// Returns the SPIs of the IPsec states (security associations) for traffic from `from` to `to`.
     fn spis(&self, from: IpAddr, to: IpAddr) -> BTreeSet<u32> {
         let states = self.kernel.rows.xfrm().filter(|row| row.ends() == (from, to));
         let spi = |row: &XfrmRow| if let XfrmKey::State(_, spi) = row.key() { Some(spi) } else { None };
@@ -66,20 +66,20 @@ impl Node {
         self.kernel.rows.get(&Key::Xfrm(XfrmKey::Policy(self.own, self.other, PORT))).is_some()
     }
 
-    /// Whether what this node sends is understood, whichever of its states the kernel takes.
+    /// Returns true if `other` can read this node's packets, regardless of which outbound IPsec state the kernel uses.
     fn reaches(&self, other: &Node) -> bool {
         let (used, known) = (self.spis(self.own, self.other), other.spis(self.own, self.other));
         !self.encrypts() || !used.is_empty() && used.is_subset(&known)
     }
 }
 
-/// Both kernels take their steps, in turns; after each one every packet still arrives.
+/// Applies the two nodes' plans in alternating steps, and asserts after each step that no packet would be lost.
 fn settle(nodes: &mut [Node; 2]) {
     let plans = nodes.each_ref().map(Node::steps);
     for turn in 0..plans.iter().map(Vec::len).max().unwrap_or(0) {
         for (node, plan) in plans.iter().enumerate() {
             if let Some(step) = plan.get(turn) {
-                nodes[node].kernel.act(step).unwrap();
+                nodes[node].kernel.apply_step(step).unwrap();
                 let [a, b] = &*nodes;
                 assert!(a.reaches(b) && b.reaches(a), "lost after {step}");
             }
@@ -95,8 +95,8 @@ fn is_without_key(row: &XfrmRow) -> bool {
     !matches!(row, XfrmRow::State(XfrmState { key: Some(_), .. }))
 }
 
-/// New keys, whose numbers begin at `first`, and all that the nodes tell each other of them.
-fn renew(nodes: &mut [Node; 2], first: u32, now: Duration) {
+/// Runs a complete rekeying, including both nodes' confirmations. The new SPIs are `first` and `first + 1`.
+fn rekey(nodes: &mut [Node; 2], first: u32, now: Duration) {
     let [a, b] = nodes;
     a.peer.agree(key(first), key(first + 1));
     b.peer.agree(key(first + 1), key(first));
@@ -116,8 +116,8 @@ fn no_packet_is_lost_from_plain_to_encrypted_to_new_keys_and_back() {
         let mut nodes = [Node::new(own, other), Node::new(other, own)];
         let mut now = Duration::from_secs(1);
         for first in [1000, 2000, 3000] {
-            renew(&mut nodes, first, now);
-            assert_eq!(nodes[0].peer.encrypts_by(), Some(first + 1));
+            rekey(&mut nodes, first, now);
+            assert_eq!(nodes[0].peer.outbound_spi(), Some(first + 1));
             assert!(nodes.iter().all(Node::encrypts));
             now += LINGER;
             assert!(nodes.iter().all(|node| node.peer.deadline().is_none_or(|end| end == now)));
@@ -137,24 +137,24 @@ fn no_packet_is_lost_from_plain_to_encrypted_to_new_keys_and_back() {
     }
 }
 
-/// The old keys stay until the peer has said that it decrypts by the new ones, and that it encrypts by them.
+/// The old keys are kept until the peer confirms that it both decrypts and encrypts with the new keys.
 #[test]
-fn a_lost_message_costs_no_packet() {
+fn lost_rekey_confirmation_causes_no_packet_loss() {
     let [own, other] = PAIRS[0];
     let mut nodes = [Node::new(own, other), Node::new(other, own)];
-    renew(&mut nodes, 1000, Duration::ZERO);
+    rekey(&mut nodes, 1000, Duration::ZERO);
     nodes.iter_mut().for_each(|node| node.peer.forget_old(LINGER));
     nodes[0].peer.agree(key(2000), key(2001));
     nodes[1].peer.agree(key(2001), key(2000));
     settle(&mut nodes);
-    // The second node was told, the first was not.
+    // Only the second node receives the confirmation that its peer can decrypt with the new key.
     nodes[1].peer.peer_decrypts(2000);
     settle(&mut nodes);
     nodes.iter_mut().for_each(|node| node.peer.forget_old(LINGER * 100));
     settle(&mut nodes);
-    assert_eq!(nodes[0].peer.encrypts_by(), Some(1001));
-    assert_eq!(nodes[1].peer.encrypts_by(), Some(2000));
-    // What a peer says of keys that nobody knows changes nothing.
+    assert_eq!(nodes[0].peer.outbound_spi(), Some(1001));
+    assert_eq!(nodes[1].peer.outbound_spi(), Some(2000));
+    // Confirmations for an unknown SPI are ignored.
     nodes[0].peer.peer_decrypts(7);
     nodes[0].peer.peer_encrypts(7, LINGER);
     assert_eq!(nodes[0].steps(), []);
@@ -168,28 +168,28 @@ fn a_peer_that_never_uses_its_keys_does_not_fill_the_kernel() {
     assert!(node.want().get(&Key::Xfrm(XfrmKey::State(node.own, 1999))).is_some());
 }
 
-/// The next agent does not know the keys, and leaves what is there as it is.
+/// A restarted agent does not know the keys, and leaves the kernel's IPsec states and policies unchanged.
 #[test]
 fn a_restart_changes_nothing() {
     let [own, other] = PAIRS[1];
     let mut nodes = [Node::new(own, other), Node::new(other, own)];
-    renew(&mut nodes, 1000, Duration::ZERO);
+    rekey(&mut nodes, 1000, Duration::ZERO);
     nodes[0].peer = EspPeer::resume(ip(own), ip(other), &nodes[0].kernel.rows);
     assert_eq!(nodes[0].steps(), []);
-    assert_eq!(nodes[0].peer.encrypts_by(), Some(1001));
+    assert_eq!(nodes[0].peer.outbound_spi(), Some(1001));
 }
 
-/// Neither this agent nor the next one creates a state again: its counter would begin anew.
+/// A flushed IPsec state is never recreated with the same key, because its sequence number would restart.
 #[test]
 fn flushed_states_need_new_keys() {
     let [own, other] = PAIRS[0];
     let mut nodes = [Node::new(own, other), Node::new(other, own)];
-    renew(&mut nodes, 1000, Duration::ZERO);
+    rekey(&mut nodes, 1000, Duration::ZERO);
     let node = &mut nodes[0];
     node.kernel.rows.retain(|row| !matches!(row, Row::Xfrm(XfrmRow::State(_))));
     assert_eq!(node.steps(), []);
     assert!(node.peer.observe(&node.kernel.rows), "new keys are needed");
-    // Without a state a policy would drop everything.
+    // The IPsec policy must be removed, because without a state it would drop all matching packets.
     assert_eq!(node.steps(), [Step::Remove { row: policy(ip(own), ip(other), PORT) }]);
     node.peer.agree(key(2000), key(2001));
     node.peer.peer_decrypts(2001);
@@ -212,9 +212,9 @@ fn keys_are_never_shown() {
     for text in texts {
         assert!(!text.contains("171") && !text.to_lowercase().contains("abab"), "{text}");
     }
-    // Nor does the kernel's state as the agent keeps it hold them.
+    // The agent's copy of the kernel state does not contain the keys either.
     let mut kernel = KernelState::default();
-    kernel.act(&step).unwrap();
+    kernel.apply_step(&step).unwrap();
     let Some(Row::Xfrm(XfrmRow::State(kept))) = kernel.rows.get(&row.key()) else { unreachable!() };
     assert_eq!(kept.key, None);
 }
@@ -248,11 +248,11 @@ fn only_packets_between_two_nodes_are_encrypted_and_only_our_rows_removed() {
     }
 }
 
-/// Two programs cannot both have a policy for the same packets.
+/// Creating an IPsec state that already exists must fail, because the existing state may belong to another program.
 #[test]
-fn what_is_there_is_not_replaced() {
+fn existing_ipsec_state_is_not_replaced() {
     let step = create_state(ip(PAIRS[0][0]), ip(PAIRS[0][1]), 1000);
     let mut kernel = KernelState::default();
-    assert_eq!(kernel.act(&step), Ok(()));
-    assert_eq!(kernel.act(&step), Err(StepError::Exists));
+    assert_eq!(kernel.apply_step(&step), Ok(()));
+    assert_eq!(kernel.apply_step(&step), Err(StepError::Exists));
 }

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use tartan_model::{Cidr, Family, InterfaceAddress, NetworkName, NodeId};
 use tartan_objects::network::Network;
 
-use super::{address_scopes, cluster, has_other_network, invalidate_local_hosts};
+use super::cluster;
+use super::scopes::{address_scopes, has_other_network, invalidate_local_hosts};
 use crate::ipam::request;
 use crate::ipam::request::{Candidates, has_pool};
 use crate::ipam::state::AllocationInputs;

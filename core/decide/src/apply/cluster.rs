@@ -9,7 +9,8 @@ use tartan_objects::network::Network;
 use tartan_objects::object::{Object, ObjectKey, ObjectKind};
 use tartan_paths::PathState;
 
-use super::{all_dirty_if, invalidate_local_hosts, pods};
+use super::pods;
+use super::scopes::{all_dirty_if, invalidate_local_hosts};
 use crate::networks::pools::ip_pools;
 use crate::update::dirty;
 use crate::{Effects, PolicyState, Record, Scope, World, segment};

@@ -8,7 +8,7 @@ use tartan_objects::label::texts;
 use tartan_objects::network::Network;
 
 use super::pods::update_claimants;
-use super::{address_scopes, has_other_network};
+use super::scopes::{address_scopes, has_other_network};
 use crate::containers::is_podman_primary;
 use crate::ipam::request;
 use crate::ipam::state::AllocationInputs;

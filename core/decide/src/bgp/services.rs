@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use tartan_model::{Cidr, InterfaceAddress, Node};
-use tartan_objects::calico::{BgpConfigurationSpec, GLOBAL, IpPool, OF_NODE};
+use tartan_objects::calico::{BgpConfigurationSpec, GLOBAL, IpPool, NODE_PREFIX};
 use tartan_objects::network::Network;
 
 use crate::World;
@@ -56,7 +56,7 @@ pub(super) fn announced(world: &World) -> Vec<Cidr> {
 /// Returns the ranges to which this node forwards nothing, because a router would send the packets back. They do not overlap.
 /// The pods' ranges and this node's own subnets are left out.
 pub(crate) fn unforwarded(world: &World) -> Vec<Cidr> {
-    let names = [format!("{OF_NODE}{}", world.local.name()), GLOBAL.to_owned()];
+    let names = [format!("{NODE_PREFIX}{}", world.local.name()), GLOBAL.to_owned()];
     let setting = names.iter().find_map(|name| felix_settings(&world.policy, name)?.prevents_service_loops());
     if setting == Some(false) || world.networks.with_bgp(&world.local).next().is_none() {
         return Vec::new();

@@ -74,7 +74,7 @@ pub struct PoolBlocks {
 
 /// Returns true if ordinary pods cannot get an address of this family, because this node has no block with a free one.
 pub(crate) fn needs_block(world: &World, network: &NetworkName, family: Family) -> bool {
-    let network = world.networks.get(network).filter(|network| network.gives(family));
+    let network = world.networks.get(network).filter(|network| network.assigns_family(family));
     network.is_some_and(|it| !request::has_room(world, it, family, &Candidates::for_all(it, family)))
 }
 

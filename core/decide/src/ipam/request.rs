@@ -86,7 +86,7 @@ impl Candidates {
 /// Fails if the network is not ready, or if this node has no free address in it.
 pub fn admits(world: &World, network: &NetworkName) -> Result<(), Refused> {
     let served = world.networks.ready(network, &world.local)?;
-    let mut families = Family::ALL.into_iter().filter(|family| served.gives(*family));
+    let mut families = Family::ALL.into_iter().filter(|family| served.assigns_family(*family));
     let lacks_address = |family: &Family| {
         blocks::needs_block(world, network, *family) && !blocks::is_on_demand(world, served, *family)
     };

@@ -2,16 +2,20 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use tartan_dataplane::antispoof::{EXTRA_SOURCES, HAIRPIN_PORTS, MACS, SOURCES};
+use tartan_dataplane::host_ports::{Forwarding, HAIRPIN};
+use tartan_dataplane::masquerade::{INTERNAL, LOCAL_PODS};
 use tartan_dataplane::nftables::TableFamily;
+use tartan_dataplane::strays::RECEIVERS;
 use tartan_dataplane::{
-    Address, ElementValue, Link, LinkKind, Neighbor, NetnsToken, Peer, Route, RouteKind, Row, Rows,
-    Scope as AddressScope, Sysctl, SysctlKey, receiver_tag,
+    Address, Link, LinkKind, Neighbor, NetnsToken, Peer, Route, RouteKind, Row, Rows, Scope as AddressScope,
+    Sysctl, SysctlKey, receiver_tag,
 };
 use tartan_model::{
     Attachment, Cidr, Endpoint, Family, HostPort, IfName, InterfaceAddress, Mac, Runtime, SleeveEnd,
 };
 
-use super::{GATEWAY_IPV4, GATEWAY_IPV6, element, forwarding_link, link_local, link_local_of, via};
+use super::{GATEWAY_IPV4, GATEWAY_IPV6, forwarding_link, link_local};
 use crate::containers::{internal_ranges, is_podman_primary};
 use crate::lower::bandwidth::limit;
 use crate::policy::aliases::address_for;
@@ -61,7 +65,7 @@ fn inside_address(choice: &EndpointChoice, link: &IfName, address: IpAddr, netwo
         |dst| Route { dst, metric, kind: RouteKind::Link { link: link.clone() }, source: None, mtu: None };
     let route = |dst: Cidr| match dst.first().is_multicast() {
         true => on_link(dst),
-        false => Route { metric, ..via(dst, gateway, link, None) },
+        false => Route { metric, ..Route::via(dst, gateway, link, None) },
     };
     rows.extend(routes_of(endpoint, network).map(|dst| Row::Route(route(dst))));
     if endpoint.attachment == Attachment::Routed && address.family() == Family::Ipv4 {
@@ -81,7 +85,7 @@ fn inside_address(choice: &EndpointChoice, link: &IfName, address: IpAddr, netwo
 /// has the same metric. Tartan's routes therefore get a higher metric, and matter only after an interface has been
 /// recreated. In a podman container, the default route of `eth0` takes precedence, whichever network created it.
 fn metric_inside(endpoint: &Endpoint, family: Family) -> u32 {
-    let (container, usual) = (endpoint.container.as_ref(), Route::usual_metric(family));
+    let (container, usual) = (endpoint.container.as_ref(), Route::default_metric(family));
     let ordinal = container.map_or(0, |container| u32::from(container.ordinal));
     match is_podman_primary(&endpoint.key, container) {
         Some(true) => usual.min(PODMAN_METRIC - 1),
@@ -126,18 +130,19 @@ pub(super) fn lower_endpoint(choice: &EndpointChoice, netns: Option<NetnsToken>)
     let mut filter: Vec<Row> = choice.policy_rows.iter().cloned().map(Row::Policy).collect();
     if choice.open {
         filter.extend(lower_guard(endpoint));
-        let extra = |range: &Cidr| ElementValue::ExtraSource(endpoint.link.clone(), endpoint.mac, *range);
-        filter.extend(choice.extra_sources.iter().map(|range| element(TableFamily::Bridge, extra(range))));
+        let extra = |range: &Cidr| {
+            EXTRA_SOURCES.element(TableFamily::Bridge, (endpoint.link.clone(), endpoint.mac, *range))
+        };
+        filter.extend(choice.extra_sources.iter().map(extra));
         filter.extend(lower_host_ports(endpoint));
         filter.extend(lower_receiver(endpoint).filter(|_| choice.is_receiver));
         let local = endpoint.addresses.iter().filter(|_| choice.in_segment).copied();
-        filter.extend(local.map(|address| element(TableFamily::Inet, ElementValue::LocalPod(address))));
+        filter.extend(local.map(|address| LOCAL_PODS.element(TableFamily::Inet, (address,))));
     } else if choice.awaits_labels {
         // As soon as the link is up, the pod's kernel sends multicast listener reports from `::`. Allowing the pod's
         // MAC address keeps them from being reported as denied. Packets with any other source address are still
         // reported.
-        let frame = ElementValue::Mac(endpoint.link.clone(), endpoint.mac);
-        filter.push(element(TableFamily::Inet, frame));
+        filter.push(MACS.element(TableFamily::Inet, (endpoint.link.clone(), endpoint.mac)));
     }
     if !choice.open || endpoint.attachment == Attachment::Bridge {
         // Static neighbor entries let the node reach a bridged pod at once, even if its address belonged to another pod
@@ -164,7 +169,7 @@ pub(super) fn lower_endpoint(choice: &EndpointChoice, netns: Option<NetnsToken>)
 fn lower_receiver(endpoint: &Endpoint) -> impl Iterator<Item = Row> {
     Family::ALL.into_iter().filter_map(|family| {
         let tag = receiver_tag(address_for(family, &endpoint.addresses)?);
-        Some(element(TableFamily::Bridge, ElementValue::Receiver(endpoint.link.clone(), family, tag)))
+        Some(RECEIVERS[family].element(TableFamily::Bridge, (endpoint.link.clone(), IpAddr::V4(tag))))
     })
 }
 
@@ -173,16 +178,18 @@ fn lower_host_ports(endpoint: &Endpoint) -> Vec<Row> {
     let of_address = |address: &IpAddr| {
         let address = *address;
         let ports = endpoint.host_ports.iter().filter(move |port| port.is_of(Family::of(address)));
-        let ports = ports.map(move |port| ElementValue::HostPort {
+        let forward = move |port: &HostPort| Forwarding {
             protocol: port.protocol,
             address: port.single_address(),
             port: port.port.get(),
             to: SocketAddr::new(address, port.to.get()),
-        });
-        ports.chain([ElementValue::Itself(address)])
+        };
+        ports
+            .map(forward)
+            .map(Forwarding::row)
+            .chain([HAIRPIN.element(TableFamily::Inet, (address, address))])
     };
-    let addresses = endpoint.addresses.iter().filter(|_| !endpoint.host_ports.is_empty());
-    addresses.flat_map(of_address).map(|member| element(TableFamily::Inet, member)).collect()
+    endpoint.addresses.iter().filter(|_| !endpoint.host_ports.is_empty()).flat_map(of_address).collect()
 }
 
 /// Returns true if a host port on 127.0.0.1 is forwarded to the pod. The kernel cannot forward packets from or to ::1.
@@ -201,19 +208,20 @@ pub(super) fn lower_guard(endpoint: &Endpoint) -> Vec<Row> {
         Attachment::Bridge => &[TableFamily::Bridge],
         Attachment::Routed => &[TableFamily::Inet, TableFamily::Arp],
     };
-    let addresses = || endpoint.addresses.iter().copied().chain([link_local_of(*mac)]);
+    let addresses = || endpoint.addresses.iter().copied().chain([mac.link_local()]);
     let of_table = |table: &TableFamily| {
         let table = *table;
         let fitting = addresses().filter(move |address| table != TableFamily::Arp || address.is_ipv4());
-        let sources = fitting.map(|address| ElementValue::Source(link.clone(), *mac, address));
+        let sources = fitting.map(move |address| SOURCES.element(table, (link.clone(), *mac, address)));
         // ARP packets are checked by the sender addresses in their payload, not by the Ethernet header.
-        let frames = (table != TableFamily::Arp).then(|| ElementValue::Mac(link.clone(), *mac));
-        frames.into_iter().chain(sources).map(move |member| element(table, member))
+        let frames = (table != TableFamily::Arp).then(|| MACS.element(table, (link.clone(), *mac)));
+        frames.into_iter().chain(sources)
     };
     // In hairpin mode a unicast frame may return through the port that it came from, but broadcast and multicast must
     // not.
-    let port = tables.contains(&TableFamily::Bridge).then(|| ElementValue::Port(link.clone()));
-    let port = port.map(|member| element(TableFamily::Bridge, member));
+    let port = tables
+        .contains(&TableFamily::Bridge)
+        .then(|| HAIRPIN_PORTS.element(TableFamily::Bridge, (link.clone(), link.clone())));
     tables.iter().flat_map(of_table).chain(port).chain(lower_internal(endpoint)).collect()
 }
 
@@ -221,7 +229,7 @@ pub(super) fn lower_guard(endpoint: &Endpoint) -> Vec<Row> {
 fn lower_internal(endpoint: &Endpoint) -> impl Iterator<Item = Row> {
     endpoint.addresses.iter().filter(|_| endpoint.is_internal()).flat_map(|address| {
         let ranges = internal_ranges(endpoint, *address).into_iter();
-        ranges.map(|range| element(TableFamily::Inet, ElementValue::Internal(*address, range)))
+        ranges.map(|range| INTERNAL.element(TableFamily::Inet, (*address, range)))
     })
 }
 
@@ -241,7 +249,7 @@ fn lower_routed(choice: &EndpointChoice, address: IpAddr) -> [Row; 3] {
     };
     let route = Route {
         dst: Cidr::host(address),
-        metric: Route::usual_metric(family),
+        metric: Route::default_metric(family),
         kind: RouteKind::Link { link: link.clone() },
         source: choice.sources.iter().copied().find(|source| Family::of(*source) == family),
         mtu: None,

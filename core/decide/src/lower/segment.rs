@@ -4,15 +4,16 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use tartan_dataplane::nftables::TableFamily;
+use tartan_dataplane::reserved::metric;
+use tartan_dataplane::strays::RECEIVERS;
 use tartan_dataplane::{
-    Address, ElementValue, Fdb, Flood, LinkKind, Neighbor, PortMac, Route, RouteKind, Row,
-    Scope as AddressScope, TUNNEL_TAG,
+    Address, Fdb, Flood, LinkKind, Neighbor, PortMac, Route, Row, Scope as AddressScope, TUNNEL_TAG,
 };
 use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac, Path};
 use tartan_objects::network::VxlanDriver;
 
-use super::{FALLBACK_METRIC, device, element};
-use crate::segment::vxlan_port;
+use super::device;
+use crate::paths::vxlan::vxlan_port;
 use crate::{NetworkChoice, PeerRoutes, PeerStations, SegmentChoice};
 
 /// Returns the rows that a segment needs in addition to its bridge and to the rows of an ordinary network.
@@ -28,18 +29,18 @@ pub(super) fn lower_segment(network: &NetworkChoice, segment: &SegmentChoice, br
     let ranges: BTreeSet<Cidr> = segment.pools.iter().chain(&network.blocks).copied().collect();
     let routes = ranges.into_iter().map(|range| {
         let own = network.blocks.iter().find(|block| block.family() == range.family());
-        onto(bridge, range, own.map(tartan_ipam::own_address))
+        Route::onto(range, bridge, own.map(tartan_ipam::own_address))
     });
-    let routes = routes.map(|route| Row::Route(Route { metric: FALLBACK_METRIC, ..route }));
+    let routes = routes.map(|route| Row::Route(Route { metric: metric::FALLBACK, ..route }));
     let vxlan = network
         .underlay_addresses
         .iter()
         .map(|local| vxlan_port(network.vni, network.driver, Family::of(*local)));
     let tunnels: BTreeSet<IfName> = vxlan.chain(segment.has_sleeve.then_some(IfName::SEGMENT)).collect();
     let tags = tunnels.into_iter().filter(|_| segment.peers_evaluate_strays).flat_map(|port| {
-        let tag =
-            |family| element(TableFamily::Bridge, ElementValue::Receiver(port.clone(), family, TUNNEL_TAG));
-        Family::ALL.map(tag)
+        Family::ALL.map(|family| {
+            RECEIVERS[family].element(TableFamily::Bridge, (port.clone(), IpAddr::V4(TUNNEL_TAG)))
+        })
     });
     sleeve.into_iter().chain(gateways).chain(routes).chain(tags).collect()
 }
@@ -64,12 +65,7 @@ pub(super) fn lower_stations(routes: &PeerRoutes, stations: &PeerStations) -> Ve
         Row::Neighbor(Neighbor { link: bridge.clone(), address: *address, mac: *mac })
     }));
     let blocks = routes.blocks.iter();
-    let to = blocks.map(|(block, source)| Route { mtu: routes.mtu, ..onto(bridge, *block, *source) });
+    let to = blocks.map(|(block, source)| Route { mtu: routes.mtu, ..Route::onto(*block, bridge, *source) });
     rows.extend(to.map(Row::Route));
     rows
-}
-
-fn onto(bridge: &IfName, dst: Cidr, source: Option<IpAddr>) -> Route {
-    let kind = RouteKind::Link { link: bridge.clone() };
-    Route { dst, metric: Route::usual_metric(dst.family()), kind, source, mtu: None }
 }

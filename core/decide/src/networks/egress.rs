@@ -115,7 +115,7 @@ fn exempt_destinations(own: &NetworkRanges<'_>, family: Family) -> impl Iterator
 ///
 /// Any node forwards such traffic to any pod of the segment. Without masquerading, a remote pod would reply through its
 /// own node, which does not know the connection. Local pods are exempted individually, whichever block their address is
-/// from ([`tartan_dataplane::ElementValue::LocalPod`]).
+/// from ([`tartan_dataplane::masquerade::LOCAL_PODS`]).
 fn from_outside(pool: Cidr, taken: &[Cidr]) -> impl Iterator<Item = (Cidr, Cidr)> {
     without(Cidr::everything(pool.family()), taken).into_iter().map(move |from| (from, pool))
 }

@@ -103,7 +103,7 @@ impl<'a> UsedPools<'a> {
             return network;
         }
         // An IPPool only chooses between direct routes and VXLAN. The paths through the agent's userspace tunnel come from the network.
-        let by_agents = network.paths.iter().copied().filter(|path| path.is_by_agents());
+        let by_agents = network.paths.iter().copied().filter(|path| path.properties().is_userspace);
         let options = |UsedPool { pool, spec, .. }: &UsedPool<'_>| {
             let paths = spec.paths();
             let paths = paths.map(|paths| paths.into_iter().chain(by_agents.clone()).collect::<Vec<_>>());
@@ -174,7 +174,7 @@ pub(crate) fn warnings(world: &World) -> Vec<Condition> {
         let clash = clash
             .map(|_| "its range contains addresses of pods or of this node; choose another range".into());
         let invalid = pool
-            .hazard()
+            .rejection_reason()
             .or(clash)
             .map(|reason| Condition::Hazard { object: format!("IPPool {name}"), reason });
         let is_idle = pool.spec.load_balancer_range().is_some() && !world.workloads.reports_own_pods();

@@ -8,7 +8,7 @@ use tartan_model::{Cidr, Encryption, IfName, InterfaceAddress, NetworkName, NoUp
 use tartan_objects::calico::{
     GLOBAL, IpReservation, IpamConfiguration, IpamConfigurationSpec, ReservedRange,
 };
-use tartan_objects::network::{Bgp, EgressToNode, Network, Transport};
+use tartan_objects::network::{Bgp, EgressToNode, ExtendedSettings, Network};
 
 use crate::maps::put;
 use crate::networks::conflict::{conflict_between, internal_conflict, underlay_conflict};
@@ -25,7 +25,7 @@ pub struct Networks {
     /// `spec.egressToNode`, for stores that keep it under a separate key.
     egress_to_node: BTreeMap<NetworkName, EgressToNode>,
     /// Path and encryption settings, for stores that keep them under a separate key.
-    transports: BTreeMap<NetworkName, Transport>,
+    transports: BTreeMap<NetworkName, ExtendedSettings>,
     /// The number in the name of each network's bridge. It is assigned once and never changes.
     bridges: BTreeMap<NetworkName, u32>,
     /// The ranges of all IPReservations, merged so that they do not overlap.
@@ -114,7 +114,7 @@ impl Networks {
     /// Returns true if a network is encrypted or allows a path through the sleeve, the agent's userspace tunnel.
     pub fn needs_sleeve(&self) -> bool {
         let mut paths = self.iter().flat_map(|network| &network.paths);
-        self.is_encrypted() || paths.any(|path| path.is_by_agents())
+        self.is_encrypted() || paths.any(|path| path.properties().is_userspace)
     }
 
     /// Returns the UDP ports of the networks that may use VXLAN.
@@ -204,7 +204,7 @@ impl Networks {
         put(&mut self.egress_to_node, name, setting);
     }
 
-    pub(crate) fn set_transport(&mut self, name: NetworkName, transport: Option<Transport>) {
+    pub(crate) fn set_transport(&mut self, name: NetworkName, transport: Option<ExtendedSettings>) {
         put(&mut self.transports, name, transport);
     }
 

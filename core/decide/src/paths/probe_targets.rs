@@ -8,7 +8,7 @@ use tartan_objects::network::{FastPath, Network, VxlanDriver};
 use tartan_paths::SelectedPath;
 use tartan_probe::{ProbeTarget, VxlanHeaders};
 
-use crate::segment::vxlan_port;
+use crate::paths::vxlan::vxlan_port;
 use crate::{Choice, Decision, PeerRoutes, RetriedPath, World, paths};
 
 /// Returns the probe targets for the paths in a peer's decision. An address family is skipped until both nodes have an
@@ -61,14 +61,10 @@ fn targets_of(world: &World, peer: &Node, routes: &PeerRoutes) -> Vec<ProbeTarge
                 .filter(|(_, remote)| peer.address(path.underlay.family) == Some(*remote)),
         })
     };
-    let retried = routes.retried.iter().map(|RetriedPath { path, .. }| {
-        let device = match path.path {
-            Path::Direct => routes.uplink.clone(),
-            Path::Vxlan => vxlan_port(routes.vni, routes.driver, path.underlay.family),
-            Path::Sleeve | Path::Relay => IfName::SLEEVE,
-        };
-        (path, Some(device))
-    });
+    let retried = routes
+        .retried
+        .iter()
+        .map(|RetriedPath { path, .. }| (path, Some(paths::kind(path.path).device(routes, path))));
     let paths = [(&routes.selected, None)].into_iter().chain(retried);
     let all = paths.flat_map(|(path, device)| Family::ALL.map(|it| target(path, device.clone(), it)));
     all.flatten().collect()

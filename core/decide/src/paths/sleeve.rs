@@ -1,117 +1,111 @@
-//! Builds the configuration of the sleeve, the agent's userspace UDP tunnel: its peers, their addresses and their keys.
+//! The paths `sleeve` and `relay`: the agents carry packets in UDP datagrams, directly or through other nodes.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use tartan_dataplane::{Route, Row};
+use tartan_model::{Cipher, Encryption, IfName, Mac, Mtu, Node, NodeId, Path, PathFault};
+use tartan_objects::network::Network;
+use tartan_paths::{Carrier, Reason, SelectedPath};
 
-use serde::{Deserialize, Serialize};
-use tartan_model::{Cidr, Encryption, Family, Mac, Mtu, Node, NodeId, Path, PublicKey};
-use tartan_paths::SelectedPath;
+use super::encryption::{KeyState, PeerEncryption, is_encrypted_to};
+use super::kind::PathKind;
+use crate::{PeerRoutes, World};
 
-use crate::{World, paths, segment};
+pub(super) struct Sleeve;
 
-/// The configuration of the sleeve. The agent stores it on disk, so that the tunnel resumes after a restart without
-/// waiting for the cluster's store.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SleeveSetup {
-    pub encryption: Encryption,
-    /// This node's source addresses, at most one for each family.
-    pub addresses: Vec<IpAddr>,
-    /// The MTU of the uplink.
-    pub mtu: Mtu,
-    /// The other nodes that run this userspace tunnel.
-    pub peers: BTreeMap<NodeId, SleevePeer>,
-    /// True if the sleeve also carries the Ethernet frames of a cluster-wide segment.
-    #[serde(default)]
-    pub has_segment: bool,
+impl PathKind for Sleeve {
+    fn why_unencrypted(&self, keys: KeyState<'_>) -> Option<Reason> {
+        if keys.has_keys || keys.encryption == Encryption::Preferred && !keys.is_sleeve_only_for_encryption()
+        {
+            return None;
+        }
+        let cause = keys.no_password.or_else(|| keys.tunnel?.no_keys.clone());
+        let cause = cause.unwrap_or_else(|| "the key exchange has not completed yet".into());
+        Some(Reason::NoKeys { peer: keys.peer.name.clone(), cause })
+    }
+
+    fn why_blocked(&self, world: &World, (own, peer): (&Node, &Node), path: &SelectedPath) -> Option<Reason> {
+        if path.path == Path::Relay {
+            why_no_relay(world, peer)
+        } else {
+            why_nat_blocks(world, (own, peer), path)
+        }
+    }
+
+    fn cipher(&self, state: &PeerEncryption) -> Option<Cipher> {
+        state.sleeve
+    }
+
+    fn carrier(&self, _: &World, _: &Network, peer: &Node, _: bool) -> Option<Carrier> {
+        Some(Carrier::Udp(peer.sleeve?.port.get()))
+    }
+
+    fn device(&self, _: &PeerRoutes, _: &SelectedPath) -> IfName {
+        IfName::SLEEVE
+    }
+
+    fn link_mtu(
+        &self,
+        network: &Network,
+        _: &Node,
+        pods: Mtu,
+        sleeve: &dyn Fn() -> Option<Mtu>,
+    ) -> Option<Mtu> {
+        // In a segment the outgoing link is the bridge.
+        if network.is_segment() { Some(pods) } else { sleeve() }
+    }
+
+    fn rows(&self, routes: &PeerRoutes, _: &SelectedPath, _: Mac) -> Vec<Row> {
+        routes
+            .blocks
+            .iter()
+            .map(|(block, source)| Row::Route(Route::onto(*block, &IfName::SLEEVE, *source)))
+            .collect()
+    }
 }
 
-/// The sleeve's configuration for one peer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SleevePeer {
-    /// The UDP address on which the peer's agent listens.
-    pub address: SocketAddr,
-    /// True if the peer's datagrams may arrive from a different address.
-    pub is_behind_nat: bool,
-    /// True if a NAT router in front of the peer drops datagrams that the peer has not asked for.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_hidden: bool,
-    /// True if this node must send regularly to keep its own NAT router open for the peer.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub needs_keepalive: bool,
-    /// The peer's public key, or `None` if the peer cannot encrypt.
-    pub key: Option<PublicKey>,
-    /// The peer's blocks in all networks.
-    pub blocks: Vec<Cidr>,
-    /// This node's source address for VXLAN to the peer, or `None` if IPsec is not used for the peer.
-    pub ipsec_from: Option<IpAddr>,
-    /// True if VXLAN with IPsec works. A key change is then complete only after the kernel has applied it, too. This
-    /// ensures that the peer sends unencrypted packets only after the kernel's rules that drop them are removed.
-    pub is_on_vxlan: bool,
-    /// True if the direct or VXLAN path to the peer loses packets, so that traffic may fall back to the sleeve.
-    #[serde(default)]
-    pub is_fallback: bool,
-    /// The MAC addresses in the segment that are behind this peer.
-    #[serde(default)]
-    pub macs: Vec<Mac>,
-    /// True if the sleeve sends the peer a copy of broadcast and multicast frames, because its frames do not use VXLAN.
-    #[serde(default)]
-    pub gets_floods: bool,
-    /// True if other nodes may relay packets to this peer.
-    #[serde(default)]
-    pub may_relay: bool,
-    /// The nodes that the peer cannot reach, or `None` if its release does not support relays.
-    #[serde(default)]
-    pub unreachable: Option<Vec<NodeId>>,
+/// Returns NAT as the reason why a peer does not answer directly through the sleeve, if NAT explains the silence.
+pub fn blocked_by_nat(world: &World, peer: &Node) -> Option<Reason> {
+    let own = world.local.node()?;
+    let underlay = tartan_paths::tunnel_ends(&own, peer).ok()?;
+    why_nat_blocks(world, (&own, peer), &SelectedPath { path: Path::Sleeve, underlay })
 }
 
-/// Returns the configuration of the sleeve, or `None` if neither a path nor encryption needs the sleeve.
-pub fn sleeve_setup(world: &World) -> Option<SleeveSetup> {
-    let mut with_keys = world.peers.with_encryption_state();
-    let is_needed = world.networks.needs_sleeve() || with_keys.any(|peer| paths::has_keys(world, peer));
-    let own = world.local.node().filter(|_| is_needed)?;
-    let addresses = Family::ALL.into_iter().filter_map(|family| own.address(family)).collect();
-    let segment =
-        world.networks.segment(&world.local).filter(|network| paths::may_take_sleeve(world, network));
-    let mut macs = segment.map(|_| world.workloads.claims().macs_by_node()).unwrap_or_default();
-    let may_relay = world.networks.iter().any(|network| network.paths.contains(&Path::Relay));
-    let peers = world.peers.iter().filter_map(|peer| {
-        let reached = sleeve_peer(world, &own, peer)?;
-        let path = segment.and_then(|network| segment::segment_path(world, network, &own, peer)?.selected);
-        let gets_floods = path.is_some_and(|selected| selected.path.is_by_agents());
-        let macs = macs.remove(&peer.id).unwrap_or_default();
-        Some((peer.id, SleevePeer { macs, gets_floods, may_relay, ..reached }))
-    });
-    let (encryption, peers) = (world.networks.encryption(), peers.collect());
-    Some(SleeveSetup { encryption, addresses, mtu: own.mtu, peers, has_segment: segment.is_some() })
-}
-
-fn sleeve_peer(world: &World, own: &Node, peer: &Node) -> Option<SleevePeer> {
-    let end = peer.sleeve?;
-    let underlay = tartan_paths::tunnel_ends(own, peer).ok()?;
-    if paths::why_misdirected(world, peer, &SelectedPath { path: Path::Sleeve, underlay }).is_some() {
+fn why_nat_blocks(world: &World, (own, peer): (&Node, &Node), path: &SelectedPath) -> Option<Reason> {
+    let family = path.underlay.family;
+    let is_silent = world.peers.path_state(peer, Path::Sleeve).fault == Some(PathFault::NoAnswer);
+    if !is_silent || tartan_paths::are_known_neighbors(own, peer, family) {
         return None;
     }
-    // ESP has no ports, so a NAT router cannot distinguish the nodes behind it.
-    let has_nat = tartan_paths::is_translated(own, peer, underlay.family);
-    let is_hidden = |node: &Node| has_nat && node.nat(underlay.family).is_some_and(|nat| !nat.is_forwarded);
-    let is_vxlan_encrypted =
-        paths::is_encrypted_to(world, peer) && end.key.is_some() && !world.networks.vxlan_ports().is_empty();
-    let ipsec_from = Some(underlay.local).filter(|_| is_vxlan_encrypted && !has_nat);
-    let networks = world.networks.names();
-    let fails = |path| world.peers.path_state(peer, path).fault.is_some();
-    Some(SleevePeer {
-        address: SocketAddr::new(underlay.remote, end.port.get()),
-        is_behind_nat: has_nat && peer.translated_address(underlay.family).is_some(),
-        is_hidden: is_hidden(peer),
-        needs_keepalive: is_hidden(own),
-        key: end.key,
-        blocks: networks.flat_map(|network| world.ipam.served_blocks(network, &peer.id)).collect(),
-        ipsec_from,
-        is_on_vxlan: ipsec_from.is_some() && !fails(Path::Vxlan),
-        is_fallback: fails(Path::Direct) || fails(Path::Vxlan),
-        macs: Vec::new(),
-        gets_floods: false,
-        may_relay: false,
-        unreachable: peer.unreachable.clone(),
-    })
+    let hidden = [own, peer].map(|node| node.nat(family).is_some_and(|nat| !nat.is_forwarded));
+    let is_encrypted = is_encrypted_to(world, peer);
+    let is_cause = if is_encrypted { hidden == [true; 2] } else { hidden.contains(&true) };
+    is_cause.then(|| Reason::BlockedByNat { peer: peer.name.clone(), is_encrypted })
+}
+
+/// Returns the reason why no node can relay packets to a peer, based on the reachability that nodes publish.
+fn why_no_relay(world: &World, peer: &Node) -> Option<Reason> {
+    let fault = |path| world.peers.path_state(peer, path).fault;
+    // The sleeve has already found a working route, possibly through two relays.
+    if fault(Path::Sleeve).is_some() && fault(Path::Relay).is_none() {
+        return None;
+    }
+    let no_relay = |cause: String| Some(Reason::NoRelay { peer: peer.name.clone(), cause });
+    let Some(not_reached) = &peer.unreachable else {
+        return no_relay(format!("{} runs a release without relays; upgrade it", peer.name));
+    };
+    let others = || world.peers.iter().filter(|other| other.id != peer.id);
+    let is_between = |other: &Node| {
+        let reaches = |id: &NodeId| other.unreachable.as_ref().is_some_and(|all| !all.contains(id));
+        let is_silent = world.peers.path_state(other, Path::Sleeve).fault.is_some();
+        reaches(&world.local.id()) && reaches(&peer.id) && !not_reached.contains(&other.id) && !is_silent
+    };
+    if others().any(is_between) {
+        return None;
+    }
+    match others().count() {
+        0 => no_relay("there is no third node".into()),
+        count => no_relay(format!(
+            "none of the {count} other nodes can reach both the peer and {}",
+            world.local.name()
+        )),
+    }
 }

@@ -17,7 +17,6 @@ use tartan_policy::explain::Flow;
 use tartan_policy::{Changes, Engine};
 
 use crate::Scope;
-use crate::lower::link_local_of;
 use crate::policy::endpoints::EndpointId;
 
 /// An address that policies treat like one of a pod's assigned addresses.
@@ -61,7 +60,7 @@ impl Alias {
     }
 
     fn link_local(mac: Mac, addresses: &[IpAddr], kind: AliasKind) -> Option<Alias> {
-        Some(Alias { name: link_local_of(mac), address: address_for(Family::Ipv6, addresses)?, kind })
+        Some(Alias { name: mac.link_local(), address: address_for(Family::Ipv6, addresses)?, kind })
     }
 }
 

@@ -11,7 +11,7 @@ use tartan_policy::form::{Endpoint, NamedPort};
 
 use crate::PolicyState;
 use crate::policy::aliases::Alias;
-use crate::policy::state::PolicyInputs;
+use crate::policy::inputs::PolicyInputs;
 
 /// Identifies an endpoint that policies can select.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -13,8 +13,8 @@ use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 use tartan_policy::explain::Flow;
 
 use crate::PolicyState;
-use crate::lower::BGP;
-use crate::policy::state::PolicyInputs;
+use crate::choice::BGP_PORTS;
+use crate::policy::inputs::PolicyInputs;
 
 const TCP: u8 = 6;
 
@@ -130,7 +130,7 @@ pub(crate) fn cluster_ports(inputs: PolicyInputs<'_>) -> BTreeSet<(u8, Option<u1
     all.extend(inputs.local.gossip_port().iter().flat_map(|port| [(TCP, port.get()), (UDP, port.get())]));
     let has_address = inputs.local.uplink_addresses().next().is_some();
     let speaks_bgp = has_address && inputs.networks.with_bgp(inputs.local).next().is_some();
-    let bgp = BGP.into_iter().filter(|_| speaks_bgp);
+    let bgp = BGP_PORTS.into_iter().filter(|_| speaks_bgp);
     all.extend(bgp.map(|(protocol, port)| (protocol.number(), port)));
     let all = all.into_iter().map(|(protocol, port)| (protocol, Some(port)));
     all.chain(is_encrypted.then_some((ESP, None))).collect()

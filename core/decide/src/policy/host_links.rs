@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use tartan_model::{Cidr, IfName, Name, Node, NodeName, ObjectName, Path};
 use tartan_objects::calico::{HostEndpointSpec, HostInterface};
-use tartan_objects::endpoint::{automatic_host_labels, selectable};
+use tartan_objects::endpoint::{automatic_host_labels, valid_labels};
 use tartan_objects::label::Labels;
 use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 use tartan_policy::form::Endpoint;
@@ -18,7 +18,7 @@ use tartan_policy::{DEFAULT_ALLOW, host_endpoint};
 use crate::PolicyState;
 use crate::policy::endpoints::EndpointId;
 use crate::policy::hosts::{AUTOMATIC_SUFFIX, Host, HostLinks, StaleNodes, spec_of};
-use crate::policy::state::PolicyInputs;
+use crate::policy::inputs::PolicyInputs;
 
 /// The interface through which packets reach one of a node's addresses.
 enum Link {
@@ -72,7 +72,7 @@ pub(super) fn compute_hosts(
             profiles: vec![profile],
             ports: Vec::new(),
         };
-        let labels = automatic_host_labels(selectable(&inputs.objects.node_labels(node)));
+        let labels = automatic_host_labels(valid_labels(&inputs.objects.node_labels(node)));
         hosts.insert(name.clone(), build_host(inputs, &name, &spec, &labels, Some(node)));
     }
     hosts

@@ -18,20 +18,10 @@ use crate::maps::{Interner, assign, put};
 use crate::policy::aliases::Aliases;
 use crate::policy::endpoints::{EndpointId, pod_of};
 use crate::policy::hosts::HostEndpoints;
+use crate::policy::inputs::PolicyInputs;
 use crate::policy::proxies::Proxies;
 use crate::policy::{endpoints, failsafe, host_links, warnings};
-use crate::{Allocations, Condition, Effects, LocalNode, Networks, Objects, Peers, Record, Scope, Workloads};
-
-/// The parts of the World that policy depends on.
-#[derive(Clone, Copy)]
-pub(crate) struct PolicyInputs<'a> {
-    pub(crate) local: &'a LocalNode,
-    pub(crate) peers: &'a Peers,
-    pub(crate) objects: &'a Objects,
-    pub(crate) networks: &'a Networks,
-    pub(crate) ipam: &'a Allocations,
-    pub(crate) workloads: &'a Workloads,
-}
+use crate::{Condition, Effects, LocalNode, Networks, Record, Scope};
 
 /// The state of network policy. Methods that return scopes return those whose rows have to be decided again.
 #[derive(Debug, Clone)]
@@ -464,7 +454,7 @@ impl PolicyState {
         }
         let nodes = is_needed.then(|| inputs.peers.with_local(inputs.local)).into_iter().flatten();
         let nodes = nodes.map(|node| {
-            let labels = tartan_objects::endpoint::selectable(&inputs.objects.node_labels(&node));
+            let labels = tartan_objects::endpoint::valid_labels(&inputs.objects.node_labels(&node));
             let mut addresses = more.remove(&node.id).unwrap_or_default();
             addresses.extend(host_links::addresses_of_node(inputs, &node));
             (node.name.to_string(), labels, addresses.into_iter().collect())

@@ -8,7 +8,6 @@ use tartan_objects::network::Network;
 use tartan_policy::PeerTier;
 use tartan_policy::form::Direction;
 
-use crate::lower::link_local_of;
 use crate::policy::aliases::{Alias, AliasKind};
 use crate::policy::endpoints::EndpointId;
 use crate::policy::host_rows;
@@ -37,7 +36,7 @@ pub(crate) fn decide_policy(world: &World, scope: &Scope) -> Vec<rows::PolicyRow
             let alias_entry = || world.policy.aliases().entry(*id, *address);
             world.policy.engine().peer_set_entry(*id, *address).or_else(alias_entry).map(|judgement| {
                 let (set, address) = (rows::PeerSetId(*id), *address);
-                rows::PolicyRow::PeerSetEntry(rows::PeerSetEntry { set, address, judgement })
+                rows::PolicyRow::PeerSetEntry(rows::PeerSetEntry { set, address, verdict: judgement })
             })
         }
         Scope::RemotePod(address) => return remote_rows(world, *address),
@@ -161,7 +160,11 @@ pub(crate) fn endpoint_rows(world: &World, endpoint: &Endpoint) -> Vec<rows::Pol
             rows::PolicyRow::AddressBinding(rows::AddressBinding { direction, address, identity, about })
         });
         let is_judged_to_node = is_judged_to_node && directions.contains(&Direction::Egress);
-        let own = rows::PolicyRow::Own(rows::LocalPodAddress { address, is_isolated, is_judged_to_node });
+        let own = rows::PolicyRow::Own(rows::LocalPodAddress {
+            address,
+            is_isolated,
+            filters_egress_to_node: is_judged_to_node,
+        });
         bindings.chain([own]).collect::<Vec<_>>()
     };
     let mut rows: Vec<_> =
@@ -175,7 +178,7 @@ pub(crate) fn endpoint_rows(world: &World, endpoint: &Endpoint) -> Vec<rows::Pol
         rows.push(rows::PolicyRow::Station(endpoint.mac));
     } else if identities.iter().any(|(direction, _)| *direction == Direction::Egress) {
         // From its link-local address, a routed pod can reach only its own node, so only egress is bound.
-        rows.extend(address_rows(link_local_of(endpoint.mac), &[Direction::Egress]));
+        rows.extend(address_rows(endpoint.mac.link_local(), &[Direction::Egress]));
     }
     rows
 }

@@ -8,7 +8,7 @@ use tartan_objects::object::{ObjectKind, PolicyObjectKind};
 use tartan_policy::PolicyWarning;
 
 use crate::policy::host_rows;
-use crate::policy::state::PolicyInputs;
+use crate::policy::inputs::PolicyInputs;
 use crate::{Condition, PolicyState, World};
 
 /// The kinds of enforced policies, in addition to Kubernetes NetworkPolicy.

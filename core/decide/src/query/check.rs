@@ -1,6 +1,6 @@
 //! Implements CNI CHECK: compares the kernel's state with the desired state of a pod's interface.
 
-use tartan_api::cni::Listed;
+use tartan_api::cni::ListedInterface;
 use tartan_dataplane::{Key, Link, Route, RouteKind, Row, Rows};
 use tartan_model::Attachment;
 
@@ -20,7 +20,7 @@ pub struct ObservedRows<'a> {
 pub fn interface_differences(
     choice: &EndpointChoice,
     observed: ObservedRows<'_>,
-    listed: &Listed,
+    listed: &ListedInterface,
 ) -> Vec<String> {
     let endpoint = &choice.endpoint;
     if choice.awaits_labels {
@@ -52,7 +52,7 @@ pub fn interface_differences(
 /// Returns true if a row must exist in the pod. A route is required only if `prevResult` still lists it, because a
 /// later plugin in the chain may have changed the routes. The link route to the gateway is never required, because
 /// release 0.1.0 did not create it.
-fn is_expected(row: &Row, listed: &Listed) -> bool {
+fn is_expected(row: &Row, listed: &ListedInterface) -> bool {
     if matches!(row, Row::Route(Route { kind: RouteKind::Link { .. }, .. })) {
         return false;
     }
@@ -62,7 +62,7 @@ fn is_expected(row: &Row, listed: &Listed) -> bool {
 }
 
 /// Returns the differences between `prevResult` and the interface's MAC address and IP addresses.
-fn prev_result_differences(choice: &EndpointChoice, inside: &Rows, listed: &Listed) -> Vec<String> {
+fn prev_result_differences(choice: &EndpointChoice, inside: &Rows, listed: &ListedInterface) -> Vec<String> {
     let (name, mac) = (choice.endpoint.interface(), choice.endpoint.mac);
     let wrong_mac = listed.mac.filter(|listed| *listed != mac);
     let wrong_mac =
@@ -80,7 +80,7 @@ fn compare<'a>(
     link_label: &str,
     mtu: Option<u32>,
 ) -> Vec<String> {
-    let lacks_link = |row: &Row| row.on().any(|link| actual.link(link).is_none());
+    let lacks_link = |row: &Row| row.links().any(|link| actual.link(link).is_none());
     // If a link is missing, report only the link, not the addresses and routes on it.
     desired.filter(|row| !lacks_link(row)).flat_map(|row| difference(row, actual, link_label, mtu)).collect()
 }

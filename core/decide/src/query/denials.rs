@@ -14,14 +14,14 @@ use tartan_api::explain::RuleName;
 use tartan_api::verb::{DeniedConnection, DeniedRequest, DeniedRow, End};
 use tartan_dataplane::Denial;
 use tartan_model::{Direction, IfName, NodeName, PodName, ProtocolNumber, Verdict};
-use tartan_objects::call::HttpRequest;
+use tartan_objects::http::HttpRequest;
 use tartan_policy::explain::Flow;
 use tartan_policy::form::Action;
 
 use crate::policy::aliases::Aliases;
 use crate::policy::endpoints::EndpointId;
 use crate::query::denials::packets::{Connection, PacketKey, Role};
-use crate::query::explain;
+use crate::query::policies;
 use crate::{RefusedRequest, World, addresses};
 
 /// Maximum number of entries in [`Denials`]. Beyond that, the kernel's counters are more useful than additional
@@ -228,7 +228,7 @@ fn refused_request_row(
             protocol: ProtocolNumber(TCP).word(),
             port: Some(server.port()),
             icmp_type: None,
-            policy: by.as_ref().map(|step| explain::rule_name(world, &step.policy, step.rule)),
+            policy: by.as_ref().map(|step| policies::rule_name(world, &step.policy, step.rule)),
             default: by.as_ref().is_some_and(|step| step.rule.is_none()),
             first: clock(*first),
             last: clock(*last),
@@ -311,26 +311,14 @@ fn denying_rule(
     let flow = world.policy.aliases().evaluated(connection.flow(client_port));
     let explanation = world.policy.rulebook().explain_side(&flow, connection.direction);
     let step = explanation.decisive.filter(|_| explanation.verdict == Verdict::Deny)?;
-    Some((explain::rule_name(world, &step.policy, step.rule), step.rule.is_none()))
+    Some((policies::rule_name(world, &step.policy, step.rule), step.rule.is_none()))
 }
 
 /// Looks up the pod or node that owns an address. For many addresses, [`address_owners`] is faster.
 fn end_at(world: &World, address: IpAddr) -> End {
-    let name = |id: EndpointId| match id {
-        EndpointId::Pod(node, key) if node == world.local.id() => {
-            Some(world.workloads.endpoint(&key)?.endpoint.pod.clone())
-        }
-        EndpointId::Pod(node, key) => {
-            Some(world.workloads.remote_endpoint(node, &key, &world.networks, &world.ipam)?.pod.clone())
-        }
-        EndpointId::Host(_) => None,
-    };
-    let pod = addresses::pods_at(world, world.policy.aliases().assigned(address)).into_iter().find_map(name);
+    let pod = addresses::pod_at(world, world.policy.aliases().assigned(address)).map(|pod| pod.name.clone());
     let node = if pod.is_none() { addresses::node_with_address(world, address) } else { None };
-    let node = node.and_then(|id| match world.peers.get(&id) {
-        Some(node) => Some(node.name.clone()),
-        None => (id == world.local.id()).then(|| world.local.name().clone()),
-    });
+    let node = node.and_then(|id| addresses::node_name(world, id)).cloned();
     End { pod, node, address }
 }
 

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use tartan_api::explain::RuleName;
 use tartan_api::flows::{ConnectionKey, Decision, Description, DirectedRule, Evaluation, Party, PartyKind};
 use tartan_dataplane::Denial;
-use tartan_model::{Cidr, Direction, NodeId, Path, PodName, Verdict};
+use tartan_model::{Cidr, Direction, NodeId, Path, Verdict};
 use tartan_objects::label::{Labels, texts};
 use tartan_objects::network::Network;
 use tartan_objects::object::PolicyObjectKind;
@@ -14,9 +14,9 @@ use tartan_policy::explain::{DEFAULT_CLIENT_PORT, Explanation, Flow, Step};
 use tartan_policy::form::{Kind, Policy};
 use thiserror::Error;
 
-use crate::policy::endpoints::EndpointId;
+use crate::addresses::PodAt;
 use crate::query::topology::{self, Topology};
-use crate::query::{denials, explain};
+use crate::query::{denials, explain, policies};
 use crate::{Choice, Scope, World, addresses};
 
 /// The reason why the cluster's configuration gives this node no flow log.
@@ -44,7 +44,7 @@ pub fn logged_ranges(world: &World) -> Result<Vec<Cidr>, NoFlowLog> {
 /// Describes a connection. Returns `None` if neither end is a pod.
 pub fn describe_connection(world: &World, key: &ConnectionKey) -> Option<Description> {
     let flow = flow_of(world, key, DEFAULT_CLIENT_PORT);
-    describe(world, &flow, || decision(world, &explain::explain_policies(world, world, &flow).0))
+    describe(world, &flow, || decision(world, &policies::explain_policies(world, world, &flow).0))
 }
 
 /// A denied packet's connection.
@@ -82,7 +82,7 @@ pub fn evaluate_connections(world: &World, connections: &[ConnectionKey]) -> Eva
     for policy in world.policy.rulebook().enforced_policies().filter(|policy| is_observable(world, policy)) {
         for direction in Direction::ALL {
             let named =
-                |number| DirectedRule { direction, rule: explain::rule_name(world, &policy.id, number) };
+                |number| DirectedRule { direction, rule: policies::rule_name(world, &policy.id, number) };
             rules.extend(
                 policy.rules(direction).unwrap_or_default().iter().map(|rule| named(Some(rule.number))),
             );
@@ -101,7 +101,7 @@ fn is_observable(world: &World, policy: &Policy) -> bool {
 }
 
 fn evaluate(world: &World, topology: &impl Topology, key: &ConnectionKey) -> Decision {
-    decision(world, &explain::explain_policies(world, topology, &flow_of(world, key, DEFAULT_CLIENT_PORT)).0)
+    decision(world, &policies::explain_policies(world, topology, &flow_of(world, key, DEFAULT_CLIENT_PORT)).0)
 }
 
 fn flow_of(world: &World, key: &ConnectionKey, client_port: u16) -> Flow {
@@ -118,7 +118,7 @@ fn flow_of(world: &World, key: &ConnectionKey, client_port: u16) -> Flow {
 fn decision(world: &World, explanation: &Explanation) -> Decision {
     let named = |step: &Step| DirectedRule {
         direction: step.direction,
-        rule: RuleName { source: None, ..explain::rule_name(world, &step.policy, step.rule) },
+        rule: RuleName { source: None, ..policies::rule_name(world, &step.policy, step.rule) },
     };
     let matched = explanation.steps.iter().filter(|step| step.action.is_some() || step.needs_proxy);
     Decision {
@@ -158,7 +158,7 @@ fn owner(world: &World, address: IpAddr) -> Owner {
         let party = Party { kind, node: node.map(|node| node_name(world, node)), ..Party::default() };
         Owner { party, node, since_ms: 0 }
     };
-    if let Some(pod) = addresses::pods_at(world, address).iter().find_map(|id| pod_owner(world, id)) {
+    if let Some(pod) = addresses::pod_at(world, address).and_then(|pod| pod_owner(world, &pod)) {
         pod
     } else if let Some(node) = addresses::node_with_address(world, address) {
         other(PartyKind::Node, Some(node))
@@ -175,9 +175,8 @@ fn owner(world: &World, address: IpAddr) -> Owner {
     }
 }
 
-fn pod_owner(world: &World, id: &EndpointId) -> Option<Owner> {
-    let EndpointId::Pod(node, key) = id else { return None };
-    let owner = |pod: &PodName, labels: &Labels, since_ms| {
+fn pod_owner(world: &World, PodAt { node, key, name: pod }: &PodAt<'_>) -> Option<Owner> {
+    let owner = |labels: &Labels, since_ms| {
         let party = Party {
             kind: PartyKind::Pod,
             namespace: Some(pod.namespace.to_string()),
@@ -190,10 +189,10 @@ fn pod_owner(world: &World, id: &EndpointId) -> Option<Owner> {
     };
     if *node == world.local.id() {
         let endpoint = &world.workloads.endpoint(key)?.endpoint;
-        return Some(owner(&endpoint.pod, &world.workloads.labels_of(endpoint), endpoint.since_ms));
+        return Some(owner(&world.workloads.labels_of(endpoint), endpoint.since_ms));
     }
     let remote = world.workloads.remote_endpoint(*node, key, &world.networks, &world.ipam)?;
-    Some(owner(remote.pod, remote.labels, world.workloads.published_at(node, key)?.since_ms))
+    Some(owner(remote.labels, world.workloads.published_at(node, key)?.since_ms))
 }
 
 fn node_name(world: &World, node: NodeId) -> String {
@@ -203,5 +202,9 @@ fn node_name(world: &World, node: NodeId) -> String {
 /// Returns the path to a pod's address on another node.
 fn path_to(world: &World, node: NodeId, address: IpAddr) -> Option<Path> {
     let Some(Choice::Peer(choice)) = world.decide(&Scope::Peer(node)).choice else { return None };
-    choice.routes.iter().find(|routes| explain::leads_to(routes, address)).map(|routes| routes.selected.path)
+    choice
+        .routes
+        .iter()
+        .find(|routes| explain::path::leads_to(routes, address))
+        .map(|routes| routes.selected.path)
 }

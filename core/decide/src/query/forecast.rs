@@ -16,7 +16,7 @@ use tartan_policy::form::PolicyId;
 use crate::World;
 use crate::policy::failsafe;
 use crate::query::topology::TopologySnapshot;
-use crate::query::{explain, forwarding, survey, topology};
+use crate::query::{forwarding, policies, survey, topology};
 
 const MAX_LISTED_CONNECTIONS: usize = 10_000;
 
@@ -45,7 +45,7 @@ impl Forecast {
                 (differences, name_sample_addresses(&[old, new]))
             })
         });
-        let rule_name = |policy: &PolicyId, rule| explain::rule_name(after, policy, rule);
+        let rule_name = |policy: &PolicyId, rule| policies::rule_name(after, policy, rule);
         Forecast {
             verdicts: differences
                 .changes
@@ -78,7 +78,7 @@ pub fn ending_connections(world: &World, after: &World, connections: &[Connectio
                 protocol: protocol.word(),
                 client_port: port(connection.client.port()),
                 port: port(connection.server.port()),
-                rule: Some(explain::rule_name(after, &step.policy, step.rule)),
+                rule: Some(policies::rule_name(after, &step.policy, step.rule)),
             })
         };
         connections.iter().filter_map(row).take(MAX_LISTED_CONNECTIONS).collect()
@@ -87,13 +87,13 @@ pub fn ending_connections(world: &World, after: &World, connections: &[Connectio
 
 /// Returns findings about rules that probably do not have their intended effect.
 pub fn lint_policies(world: &World) -> Vec<LintRow> {
-    let rule_name = |policy: &PolicyId, rule| explain::rule_name(world, policy, rule);
+    let rule_name = |policy: &PolicyId, rule| policies::rule_name(world, policy, rule);
     survey::survey(world, lint).iter().map(|finding| finding.row(&rule_name)).collect()
 }
 
 /// Returns the selectors that match nothing, in the policies with these names (`NAME` or `NAMESPACE/NAME`).
 pub fn unmatched_selectors(world: &World, names: &BTreeSet<String>) -> Vec<LintRow> {
-    let rule_name = |policy: &PolicyId, rule| explain::rule_name(world, policy, rule);
+    let rule_name = |policy: &PolicyId, rule| policies::rule_name(world, policy, rule);
     let is_named = |PolicyId { name, namespace, .. }: &PolicyId| match namespace {
         Some(namespace) => names.contains(&format!("{namespace}/{name}")),
         None => names.contains(name.as_str()),
@@ -130,7 +130,7 @@ fn denying_step(world: &World, topology: &TopologySnapshot, connection: &Connect
     let (port, client_port) = (server.port(), client.port());
     let flow = Flow { client: client.ip(), server: server.ip(), protocol, port, client_port };
     let flow = world.policy.aliases().evaluated(flow);
-    let (explanation, _) = explain::explain_policies(world, topology, &flow);
+    let (explanation, _) = policies::explain_policies(world, topology, &flow);
     if explanation.verdict == Verdict::Deny {
         return explanation.decisive;
     }

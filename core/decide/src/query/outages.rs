@@ -268,7 +268,7 @@ impl NetworkChange<'_> {
     fn candidates(&self, allowed: &[Path]) -> Vec<Path> {
         let mut all = paths::allowed_paths(self.after, allowed).into_owned();
         if self.after.networks.encryption() == Encryption::Required {
-            all.retain(|path| path.is_by_agents());
+            all.retain(|path| path.properties().always_encrypts);
         }
         all
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tartan_dataplane::Connection;
 use tartan_model::{AttachmentKey, Endpoint, ObjectName, PodName};
-use tartan_objects::call::HttpRequest;
+use tartan_objects::http::HttpRequest;
 use tartan_objects::istio::{GATEWAY_NAME, MANAGED, PROXY_LABEL, TRUST_DOMAIN, spiffe_account};
 use tartan_objects::label::Labels;
 use tartan_policy::explain::{Flow, Step};

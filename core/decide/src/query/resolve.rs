@@ -5,13 +5,34 @@ use std::net::IpAddr;
 
 use tartan_api::container::NAMESPACE;
 use tartan_api::explain::{Explain, Party};
-use tartan_model::{Attachment, Endpoint, Family, HostPort, PodName};
+use tartan_model::{Attachment, Endpoint, Family, HostPort, NodeName, PodName};
+use thiserror::Error;
 
 use crate::networks::egress;
-use crate::{Condition, ExplainError, Phase, World, addresses, containers, dns};
+use crate::{Condition, Phase, World, addresses, containers, dns};
 
 /// Maximum number of address pairs that are evaluated for one query.
 const MAX_PAIRS: usize = 100;
+
+/// The reason why a connection cannot be explained.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum ExplainError {
+    #[error(
+        "there is no pod {0}; `tartan endpoints --all` lists them. For a pod with `hostNetwork`, write node:NAME"
+    )]
+    NoPod(PodName),
+    /// The pod is unknown, but it may be on a node whose release does not publish it.
+    #[error(
+        "pod {0} is not known to this node; nodes of older releases publish their pods only with `policy: true`, so \
+         try its address"
+    )]
+    NoLocalPod(PodName),
+    #[error("there is no node {0}; `tartan nodes` lists them")]
+    NoNode(NodeName),
+    /// The client and the server have no address family in common.
+    #[error("{from} and {to} have no address family in common")]
+    NoFamily { from: Party, to: Party },
+}
 
 /// Returns the (client, server) address pairs to evaluate, preferring a network that both ends share. There are several
 /// pairs only if a name matches several interfaces in that network. The result is empty if the ends have no address

@@ -9,7 +9,7 @@ use tartan_policy::analysis::{Party, Survey};
 
 use crate::policy::endpoints::EndpointId;
 use crate::policy::host_links;
-use crate::policy::state::PolicyInputs;
+use crate::policy::inputs::PolicyInputs;
 use crate::query::topology::{self, Topology};
 use crate::{World, addresses};
 

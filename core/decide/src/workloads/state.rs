@@ -9,7 +9,7 @@ use tartan_model::{
     ServiceAccountName,
 };
 use tartan_objects::core_v1::{NamedPort, NamespaceObject, PodObject};
-use tartan_objects::endpoint::{PublishedEndpoint, selectable};
+use tartan_objects::endpoint::{PublishedEndpoint, valid_labels};
 use tartan_objects::label::Labels;
 
 use crate::maps::{Interner, assign, put};
@@ -372,7 +372,7 @@ impl Workloads {
     pub(crate) fn labels_of(&self, endpoint: &Endpoint) -> Arc<Labels> {
         match self.local_pod(&endpoint.pod, endpoint.uid.as_deref()) {
             Some(pod) => pod.labels.clone(),
-            None => Arc::new(selectable(&endpoint.labels)),
+            None => Arc::new(valid_labels(&endpoint.labels)),
         }
     }
 

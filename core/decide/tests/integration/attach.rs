@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use tartan_api::cni::Listed;
+use tartan_api::cni::ListedInterface;
 use tartan_api::prev::ListedRoute;
 use tartan_dataplane::{Key, Route, RouteKind, Row, Rows};
 use tartan_decide::query::{add_result, interface_differences};
@@ -189,7 +189,7 @@ fn journal_keeps_a_limited_number_of_released_addresses() {
 }
 
 /// Returns the differences that CNI CHECK reports after `change` has modified the rows of the host and of the pod.
-fn check(change: impl Fn(&mut Rows, &mut Rows), listed: &Listed) -> Vec<String> {
+fn check(change: impl Fn(&mut Rows, &mut Rows), listed: &ListedInterface) -> Vec<String> {
     let mut world = world();
     let key = key("c", "eth0");
     world.apply(Update::Attach(attach(&key, "blue", &[]))).unwrap();
@@ -200,9 +200,9 @@ fn check(change: impl Fn(&mut Rows, &mut Rows), listed: &Listed) -> Vec<String> 
     interface_differences(&choice, ObservedRows { host: &host, inside: &pod }, listed)
 }
 
-fn listed() -> Listed {
+fn listed() -> ListedInterface {
     let route = |dst: &str| ListedRoute { dst: dst.parse().unwrap(), gw: None };
-    Listed { routes: vec![route("0.0.0.0/0"), route("::/0")], ..Listed::default() }
+    ListedInterface { routes: vec![route("0.0.0.0/0"), route("::/0")], ..ListedInterface::default() }
 }
 
 fn remove_rows(rows: &mut Rows, key: impl Fn(&Key) -> bool) {
@@ -248,9 +248,9 @@ fn check_accepts_changes_listed_by_later_plugin() {
         rows.insert(Row::Link(link));
         remove_rows(rows, |key| matches!(key, Key::Route(..)));
     };
-    let with_mtu = Listed { mtu: Some(1300.try_into().unwrap()), ..Listed::default() };
+    let with_mtu = ListedInterface { mtu: Some(1300.try_into().unwrap()), ..ListedInterface::default() };
     assert_eq!(check(|_, pod| mtu(pod), &with_mtu), [""; 0]);
-    let more = Listed {
+    let more = ListedInterface {
         addresses: vec!["10.0.0.2/32".parse().unwrap(), "192.0.2.5/24".parse().unwrap()],
         mac: Some("02:00:00:00:00:99".parse().unwrap()),
         ..listed()

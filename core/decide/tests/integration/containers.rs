@@ -6,7 +6,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tartan_api::explain::{Explain, Explanation, Verdict};
-use tartan_dataplane::{Element, ElementValue, Link, Row};
+use tartan_dataplane::antispoof::MACS;
+use tartan_dataplane::{Link, Row};
 use tartan_decide::query::add_result;
 use tartan_decide::{
     Attach, Choice, Description, EndpointChoice, Record, Refused, Reservation, Scope, Update, World, lower,
@@ -171,8 +172,7 @@ fn traffic_is_blocked_until_container_labels_are_known() {
     wanted.container.as_mut().unwrap().awaits_labels = true;
     world.apply(Update::Attach(wanted)).unwrap();
     world.apply(Update::Added(web.clone())).unwrap();
-    let is_mac_element =
-        |row: &Row| matches!(row, Row::Element(Element { value: ElementValue::Mac(..), .. }));
+    let is_mac_element = |row: &Row| matches!(row, Row::Element(element) if element.is_in(&MACS));
     let is_link_setup = |row: &Row| matches!(row, Row::Link(_) | Row::Policy(_)) || is_mac_element(row);
     let rows = lower(&Choice::Endpoint(choice(&world, &web)), None);
     assert!(

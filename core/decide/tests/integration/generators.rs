@@ -21,7 +21,7 @@ use tartan_objects::core_v1::{NamespaceObject, PodObject};
 use tartan_objects::endpoint::PublishedEndpoint;
 use tartan_objects::istio::PROXY_LABEL;
 use tartan_objects::label::Labels;
-use tartan_objects::network::{ClusterNetwork, Network, Transport, VxlanDriver};
+use tartan_objects::network::{ClusterNetwork, ExtendedSettings, Network, VxlanDriver};
 use tartan_objects::object::{Object, ObjectKey, ObjectKind, parse};
 use tartan_paths::PathState;
 
@@ -85,7 +85,10 @@ fn path_updates() -> impl Strategy<Value = Update> {
     let own = prop::option::of(any::<bool>()).prop_map(|end| Update::Sleeve(end.map(sleeve)));
     let transport = (0usize..2, any::<bool>()).prop_map(|(at, is_set)| {
         let paths = Some(vec![Path::Vxlan, Path::Sleeve]);
-        Update::Transport(name(at), is_set.then_some(Transport { paths, ..Transport::default() }))
+        Update::Transport(
+            name(at),
+            is_set.then_some(ExtendedSettings { paths, ..ExtendedSettings::default() }),
+        )
     });
     let unreachable = prop::collection::vec((2u8..5).prop_map(id), 0..2).prop_map(Update::Unreachable);
     prop_oneof![3 => state, 2 => seal, 2 => own, 1 => transport, 1 => unreachable]

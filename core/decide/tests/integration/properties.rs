@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use proptest::prelude::*;
-use tartan_dataplane::{Element, ElementValue, Key, Route, RouteKind, Row};
+use tartan_dataplane::antispoof::NODES;
+use tartan_dataplane::{Key, Route, RouteKind, Row};
 use tartan_decide::{
     Attached, Choice, Decision, PathState, Phase, Record, Scope, Update, World, lower, query,
 };
@@ -360,7 +361,7 @@ proptest! {
             for row in decision.choice.iter().flat_map(|choice| lower(choice, None)) {
                 let other = seen.insert(row.key(), scope.clone());
                 // Nodes behind the same NAT share a public address.
-                let shared = matches!(&row, Row::Element(Element { value: ElementValue::Node(_), .. }));
+                let shared = matches!(&row, Row::Element(element) if NODES.has(element));
                 prop_assert!(shared || other.is_none() || other == Some(scope.clone()), "{row}: {other:?} and {scope}");
             }
         }
@@ -377,7 +378,7 @@ proptest! {
             // node's own addresses and sysctls on loopback (if the kernel records who created an address).
             let by_peer = matches!(row, Row::Route(Route { kind: RouteKind::Via { .. }, .. }));
             let is_own = marked && matches!(row, Row::Address(_) | Row::Sysctl(_));
-            for link in row.on() {
+            for link in row.links() {
                 let is_allowed_foreign_link = by_peer && link.as_str() == "eth0" || is_own && *link == IfName::LOOPBACK;
                 prop_assert!(rows.link(link).is_some() || is_allowed_foreign_link, "{row} refers to a missing link");
             }

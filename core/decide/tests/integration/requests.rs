@@ -14,8 +14,8 @@ use tartan_decide::{
 use tartan_model::{
     AttachmentKey, Bandwidth, Mac, NetnsPlace, NodeId, PodName, ProtocolNumber, Severity, Uplink,
 };
-use tartan_objects::call::HttpRequest;
 use tartan_objects::core_v1::PodObject;
+use tartan_objects::http::HttpRequest;
 use tartan_objects::object::{Object, PolicyObjectKind, parse};
 
 use crate::stub_routes::StubRoutes;

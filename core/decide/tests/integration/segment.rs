@@ -418,8 +418,8 @@ fn open_vswitch_gets_same_destinations_as_kernel_vxlan() {
     let setup = query::datapath(&world).unwrap();
     let [n2, n3]: [IpAddr; 2] = ["172.30.0.2", "172.30.0.3"].map(|it| it.parse().unwrap());
     let stations = [(WEB, n2), (Mac::of_node(&id(2)), n2), (Mac::of_node(&id(3)), n3)];
-    assert_eq!(setup.stations, BTreeMap::from(stations));
-    assert_eq!((setup.floods, setup.link.as_str()), (BTreeSet::from([n2]), "tartan.1"));
+    assert_eq!(setup.remote_macs, BTreeMap::from(stations));
+    assert_eq!((setup.flood_targets, setup.link.as_str()), (BTreeSet::from([n2]), "tartan.1"));
     assert_eq!(query::datapath(&self::world(2, "")), None);
 }
 

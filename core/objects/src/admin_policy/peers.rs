@@ -112,7 +112,7 @@ mod tests {
                 format!("{{pods: {{namespaceSelector: {team}, podSelector: {{}}}}}}"),
             ),
         ] {
-            assert!(policy(&early).unwrap().says_the_same(&policy(&current).unwrap()), "{early}");
+            assert!(policy(&early).unwrap().eq_ignoring_source(&policy(&current).unwrap()), "{early}");
         }
         assert!(policy("{namespaces: {sameLabels: [team]}}").unwrap_err().contains("sameLabels"));
         assert!(policy("{namespaces: {namespaceSelector: {}, matchLabels: {}}}").is_err());

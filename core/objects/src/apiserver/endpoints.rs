@@ -54,7 +54,7 @@ impl NodeEndpoints {
         NodeEndpoints {
             api_version: ApiVersion::V1alpha1,
             kind: NodeEndpointsKind::NodeEndpoints,
-            metadata: KubeMeta::owned_by(node, node.name.clone()).about(id),
+            metadata: KubeMeta::owned_by(node, node.name.clone()).with_node_id(id),
             endpoints: endpoints.iter().map(|(key, published)| entry(key, published)).collect(),
         }
     }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tartan_model::Cidr;
 
-use super::{KubeMeta, KubeStatus, Truth};
+use super::{ConditionStatus, KubeMeta, KubeStatus};
 use crate::calico::NodeBgp;
 use crate::erased;
 use crate::meta::nullable;
@@ -42,7 +42,7 @@ impl KubeNode {
 
     /// Returns the kubelet's message if the node is not ready because its container runtime has no network.
     pub fn network_error(&self) -> Option<&str> {
-        let ready = self.status.condition("Ready").filter(|ready| ready.status == Truth::False)?;
+        let ready = self.status.condition("Ready").filter(|ready| ready.status == ConditionStatus::False)?;
         let (_, error) = ready.message.split_once("NetworkPluginNotReady")?;
         Some(error.trim_start_matches(" message:").trim_end_matches(']'))
     }

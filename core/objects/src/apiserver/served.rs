@@ -35,7 +35,7 @@ impl ObjectReader for Served {
     fn read<T: DeserializeOwned + Checked>(&self) -> Result<T, String> {
         let object: T = erased::read(&self.0).map_err(|error| reason(&error.to_string()))?;
         // Only the check for unsupported keys needs the text, and objects such as network sets can be large.
-        let text = if T::UNSERVED.is_empty() { String::new() } else { self.0.to_string() };
+        let text = if T::UNSUPPORTED.is_empty() { String::new() } else { self.0.to_string() };
         refusal(&object, &text).map_or(Ok(object), |remark| Err(remark.message))
     }
 }
@@ -65,7 +65,7 @@ fn completed(kind: ObjectKind, mut value: Value) -> Result<Value, String> {
 
 /// Returns a fail-closed replacement for a NetworkPolicy that cannot be parsed: it isolates the selected pods and
 /// allows nothing. If the pod selector cannot be parsed either, it selects all pods in the namespace.
-pub fn closed_policy(value: &Value) -> Option<NetworkPolicy> {
+pub fn fail_closed_policy(value: &Value) -> Option<NetworkPolicy> {
     let part = |path: &str| value.pointer(path).cloned();
     let metadata = json!({"name": part("/metadata/name")?, "namespace": part("/metadata/namespace")?});
     let policy = |spec: Value| {
@@ -167,12 +167,12 @@ mod tests {
             json!({"podSelector": selector, "policyTypes": ["Ingress"], "ingress": [{"fromTheFuture": 1}]});
         let policy = json!({"metadata": metadata("web"), "spec": spec});
         assert!(read(ObjectKind::NetworkPolicy, policy.clone()).is_err());
-        let closed = closed_policy(&policy).unwrap();
+        let closed = fail_closed_policy(&policy).unwrap();
         assert_eq!(closed.metadata.full_name(), "shop/web");
         assert_eq!((closed.spec.policy_types, closed.spec.ingress.len()), (vec![Direction::Ingress], 0));
         assert_eq!(closed.spec.pod_selector.match_labels.len(), 1);
         let spec = json!({"podSelector": {"matchFuture": 1}, "policyTypes": ["Sideways"]});
-        let closed = closed_policy(&json!({"metadata": metadata("web"), "spec": spec})).unwrap();
+        let closed = fail_closed_policy(&json!({"metadata": metadata("web"), "spec": spec})).unwrap();
         assert_eq!(closed.spec.policy_types, [Direction::Ingress, Direction::Egress]);
         assert!(closed.spec.pod_selector.match_labels.is_empty(), "the replacement selects all pods");
     }

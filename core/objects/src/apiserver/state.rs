@@ -52,7 +52,7 @@ pub struct NodeStateSpec {
 impl NodeState {
     /// Returns the NodeState for a Node. The health and the address loans move from `spec` into annotations.
     pub fn new(node: &KubeMeta, mut spec: NodeStateSpec) -> NodeState {
-        let mut metadata = KubeMeta::owned_by(node, node.name.clone()).about(spec.node.id);
+        let mut metadata = KubeMeta::owned_by(node, node.name.clone()).with_node_id(spec.node.id);
         let health = spec.node.health.take().and_then(|health| serde_json::to_string(&health).ok());
         metadata.annotations.extend(health.map(|health| (HEALTH.to_owned(), health)));
         let loans = spec.node.loans.take().and_then(|loans| serde_json::to_string(&loans).ok());

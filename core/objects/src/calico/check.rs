@@ -12,18 +12,18 @@ use crate::object::{ObjectKind, PolicyObjectKind, from_yaml};
 
 /// A key in `spec` that Tartan does not support, or implements differently from Calico.
 #[derive(Debug)]
-pub(crate) struct Unserved {
+pub(crate) struct UnsupportedKey {
     pub(crate) key: &'static str,
     /// The values, as JSON, with which Tartan behaves like Calico.
-    pub(crate) usual: &'static [&'static str],
+    pub(crate) supported_values: &'static [&'static str],
     pub(crate) treatment: Treatment,
     /// A description of Tartan's behavior, or of what the user should do instead.
     pub(crate) advice: &'static str,
 }
 
-impl Unserved {
+impl UnsupportedKey {
     fn differs(&self, value: &Value) -> bool {
-        !value.is_null() && !self.usual.contains(&value.to_string().as_str())
+        !value.is_null() && !self.supported_values.contains(&value.to_string().as_str())
     }
 }
 
@@ -50,7 +50,7 @@ impl Treatment {
 
 /// An error or warning, with its position in the input.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Remark {
+pub struct Diagnostic {
     /// The line, counted from 1.
     pub line: u64,
     /// The column, counted from 1.
@@ -64,7 +64,7 @@ pub(crate) type Mistake = Option<(&'static str, String)>;
 /// Validation of an object beyond its syntax.
 pub(crate) trait Checked {
     /// The keys that Tartan does not support, or implements differently from Calico.
-    const UNSERVED: &'static [Unserved] = &[];
+    const UNSUPPORTED: &'static [UnsupportedKey] = &[];
 
     /// Returns the first validation error that parsing the individual values cannot detect.
     fn mistake(&self) -> Mistake {
@@ -73,7 +73,7 @@ pub(crate) trait Checked {
 
     /// Returns an error that applies only to objects in files. A stored object stays in force despite this error,
     /// because an earlier release accepted it, or because the API server dropped keys that are not in its CRD.
-    fn not_in_files(&self) -> Mistake {
+    fn mistake_in_file(&self) -> Mistake {
         None
     }
 }
@@ -97,42 +97,48 @@ impl KeyPositions {
         [&self.spec, &self.metadata].into_iter().flatten().find_map(|keys| keys.get(key))
     }
 
-    fn remark(&self, key: &str, message: String) -> Remark {
+    fn remark(&self, key: &str, message: String) -> Diagnostic {
         let (line, column) =
             self.value(key).map_or((1, 1), |it| (it.referenced.line(), it.referenced.column()));
-        Remark { line, column, message }
+        Diagnostic { line, column, message }
     }
 
     /// Returns a message for each key in `table` that is set to an unsupported value. `is_refused` chooses between keys
     /// that cause an error and keys that cause a warning.
-    fn unserved(&self, table: &'static [Unserved], is_refused: bool) -> impl Iterator<Item = Remark> {
-        let is_needed = move |key: &&Unserved| self.value(key.key).is_some_and(|it| key.differs(&it.value));
+    fn unserved(
+        &self,
+        table: &'static [UnsupportedKey],
+        is_refused: bool,
+    ) -> impl Iterator<Item = Diagnostic> {
+        let is_needed =
+            move |key: &&UnsupportedKey| self.value(key.key).is_some_and(|it| key.differs(&it.value));
         let keys = table.iter().filter(move |key| (key.treatment == Treatment::Refused) == is_refused);
-        let message = |key: &Unserved| format!("{} {}: {}", key.key, key.treatment.words(), key.advice);
+        let message = |key: &UnsupportedKey| format!("{} {}: {}", key.key, key.treatment.words(), key.advice);
         keys.filter(is_needed).map(move |key| self.remark(key.key, message(key)))
     }
 }
 
 /// Returns the reason to reject an object, if any. `text` is the input that the object was parsed from.
-pub(crate) fn refusal<T: Checked>(object: &T, text: &str) -> Option<Remark> {
+pub(crate) fn refusal<T: Checked>(object: &T, text: &str) -> Option<Diagnostic> {
     let mistake = object.mistake();
     // Avoid parsing the text again: network sets can be large, and most objects are valid.
-    if mistake.is_none() && T::UNSERVED.is_empty() {
+    if mistake.is_none() && T::UNSUPPORTED.is_empty() {
         return None;
     }
     let positions = KeyPositions::read(text);
     let mistake = mistake.map(|(key, reason)| positions.remark(key, reason));
-    mistake.or_else(|| positions.unserved(T::UNSERVED, true).next())
+    mistake.or_else(|| positions.unserved(T::UNSUPPORTED, true).next())
 }
 
 /// Like [`refusal`], but also applies the stricter checks for objects in files.
-pub(crate) fn refusal_in_file<T: Checked>(object: &T, text: &str) -> Option<Remark> {
-    let in_file = || object.not_in_files().map(|(key, reason)| KeyPositions::read(text).remark(key, reason));
+pub(crate) fn refusal_in_file<T: Checked>(object: &T, text: &str) -> Option<Diagnostic> {
+    let in_file =
+        || object.mistake_in_file().map(|(key, reason)| KeyPositions::read(text).remark(key, reason));
     refusal(object, text).or_else(in_file)
 }
 
 /// Returns warnings about the keys in an object's text that have no effect, or work differently than in Calico.
-pub fn warnings(kind: ObjectKind, text: &str) -> Vec<Remark> {
+pub fn warnings(kind: ObjectKind, text: &str) -> Vec<Diagnostic> {
     match kind {
         ObjectKind::Policy(PolicyObjectKind::KubeControllersConfiguration) => templates(text),
         ObjectKind::Policy(PolicyObjectKind::FelixConfiguration) => felix_settings(text),
@@ -151,17 +157,17 @@ pub fn difference(kind: ObjectKind, key: &str, value: &Value) -> Option<(Treatme
     Some((unserved.treatment, unserved.advice))
 }
 
-fn unserved_keys(kind: ObjectKind) -> &'static [Unserved] {
+fn unserved_keys(kind: ObjectKind) -> &'static [UnsupportedKey] {
     match kind {
-        ObjectKind::BgpConfiguration => BgpConfiguration::UNSERVED,
-        ObjectKind::BgpPeer => BgpPeer::UNSERVED,
-        ObjectKind::IpPool => IpPool::UNSERVED,
+        ObjectKind::BgpConfiguration => BgpConfiguration::UNSUPPORTED,
+        ObjectKind::BgpPeer => BgpPeer::UNSUPPORTED,
+        ObjectKind::IpPool => IpPool::UNSUPPORTED,
         _ => &[],
     }
 }
 
 /// Returns a warning for each FelixConfiguration setting that differs from Calico's default and has no effect.
-fn felix_settings(text: &str) -> Vec<Remark> {
+fn felix_settings(text: &str) -> Vec<Diagnostic> {
     let positions = KeyPositions::read(text);
     let remark = |(key, value): (&String, &Spanned<Value>)| {
         let advice = super::felix_settings::advice(key, &value.value)?;
@@ -172,13 +178,14 @@ fn felix_settings(text: &str) -> Vec<Remark> {
     let is_unread = name != "default" && !name.starts_with("node.");
     let unread = is_unread
         .then(|| positions.remark("name", "this object has no effect: name it default or node.NAME".into()));
-    let mut remarks: Vec<Remark> = positions.spec.iter().flatten().filter_map(remark).chain(unread).collect();
+    let mut remarks: Vec<Diagnostic> =
+        positions.spec.iter().flatten().filter_map(remark).chain(unread).collect();
     remarks.sort_by_key(|remark| (remark.line, remark.column));
     remarks
 }
 
 /// Returns a warning if a KubeControllersConfiguration has host endpoint templates, which have no effect.
-fn templates(text: &str) -> Vec<Remark> {
+fn templates(text: &str) -> Vec<Diagnostic> {
     const TEMPLATES: &str = "/node/hostEndpoint/templates";
     let positions = KeyPositions::read(text);
     let templates = positions.value("controllers").and_then(|it| it.value.pointer(TEMPLATES)?.as_array());

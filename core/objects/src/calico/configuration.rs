@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use tartan_model::Cidr;
 
-use super::check::{Checked, Treatment, Unserved};
+use super::check::{Checked, Treatment, UnsupportedKey};
 use super::form::one_net;
 use super::{AsNumber, CommunityValue, Resource, RestartTime};
 use crate::meta::nullable;
@@ -13,7 +13,7 @@ use crate::written::{Ignored, unless_empty};
 /// The name of the configuration object that applies to all nodes.
 pub const GLOBAL: &str = "default";
 /// The name prefix of a per-node configuration. The node's name follows it.
-pub const OF_NODE: &str = "node.";
+pub const NODE_PREFIX: &str = "node.";
 
 pub type BgpConfiguration = Resource<BgpConfigurationKind, BgpConfigurationSpec>;
 
@@ -173,29 +173,29 @@ impl BgpConfigurationSpec {
 }
 
 impl Checked for BgpConfiguration {
-    const UNSERVED: &'static [Unserved] = &[
-        Unserved {
+    const UNSUPPORTED: &'static [UnsupportedKey] = &[
+        UnsupportedKey {
             key: "logSeverityScreen",
-            usual: &["\"Info\""],
+            supported_values: &["\"Info\""],
             treatment: Treatment::Ignored,
             advice: "set `log` in tartand.toml",
         },
-        Unserved {
+        UnsupportedKey {
             key: "listenPort",
-            usual: &["179"],
+            supported_values: &["179"],
             treatment: Treatment::Ignored,
             advice: "nodes listen on port 179; configure your routers to connect to that port, or to accept \
              connections from nodes",
         },
-        Unserved {
+        UnsupportedKey {
             key: "localWorkloadPeeringIPV4",
-            usual: &["\"\""],
+            supported_values: &["\"\""],
             treatment: Treatment::Ignored,
             advice: "nodes do not speak BGP with pods",
         },
-        Unserved {
+        UnsupportedKey {
             key: "localWorkloadPeeringIPV6",
-            usual: &["\"\""],
+            supported_values: &["\"\""],
             treatment: Treatment::Ignored,
             advice: "nodes do not speak BGP with pods",
         },
@@ -203,7 +203,7 @@ impl Checked for BgpConfiguration {
 
     fn mistake(&self) -> Option<(&'static str, String)> {
         let name = self.metadata.name.as_str();
-        if name != GLOBAL && !name.starts_with(OF_NODE) {
+        if name != GLOBAL && !name.starts_with(NODE_PREFIX) {
             let reason =
                 format!("the name {name:?} has no effect: use default, or node.NAME for a single node");
             return Some(("name", reason));

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use tartan_model::{Name, NodeName};
 
-use super::check::{Checked, Treatment, Unserved};
+use super::check::{Checked, Treatment, UnsupportedKey};
 use super::{AsNumber, ObjectSelector, PeerAddress, Resource, RestartTime};
 use crate::meta::nullable;
 use crate::secret::PasswordSource;
@@ -97,22 +97,22 @@ pub enum NextHopMode {
 }
 
 impl Checked for BgpPeer {
-    const UNSERVED: &'static [Unserved] = &[
-        Unserved {
+    const UNSUPPORTED: &'static [UnsupportedKey] = &[
+        UnsupportedKey {
             key: "keepaliveTime",
-            usual: &["\"\""],
+            supported_values: &["\"\""],
             treatment: Treatment::Ignored,
             advice: "nodes send a keepalive every 30 s, or more often if the peer has a shorter hold time",
         },
-        Unserved {
+        UnsupportedKey {
             key: "localASNumber",
-            usual: &[],
+            supported_values: &[],
             treatment: Treatment::Refused,
             advice: "a node has one AS number for all sessions: set it in spec.bgp of its Node",
         },
-        Unserved {
+        UnsupportedKey {
             key: "localWorkloadSelector",
-            usual: &["\"\""],
+            supported_values: &["\"\""],
             treatment: Treatment::Refused,
             advice: "nodes do not speak BGP with pods; remove this BGPPeer",
         },

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use tartan_model::{Name, Order};
 
 use super::check::{Checked, Mistake};
-use super::rule::{hazard_in_rules, mistake_in_rules};
+use super::rule::{family_conflict_in_rules, mistake_in_rules};
 use super::{CalicoRule, NamespacedResource, ObjectSelector, Resource, kind};
 use crate::label::LabelSelector;
 use crate::meta::nullable;
@@ -198,7 +198,7 @@ impl CalicoPolicySpec {
         ];
         let mut global_keys = global_keys.into_iter().filter(|(_, is_there)| *is_there && !is_global);
         let asks_global = |(_, selector): &(&str, &Option<ObjectSelector>)| {
-            selector.as_ref().is_some_and(ObjectSelector::asks_global)
+            selector.as_ref().is_some_and(ObjectSelector::uses_global)
         };
         let is_early = self.do_not_track || self.pre_dnat;
         let (key, reason) = if let Some((key, _)) = global_keys.next() {
@@ -226,8 +226,8 @@ impl Checked for CalicoNetworkPolicy {
         self.spec.mistake(false, false)
     }
 
-    fn not_in_files(&self) -> Mistake {
-        hazard_in_rules(&self.spec.ingress, &self.spec.egress)
+    fn mistake_in_file(&self) -> Mistake {
+        family_conflict_in_rules(&self.spec.ingress, &self.spec.egress)
     }
 }
 
@@ -236,8 +236,8 @@ impl Checked for GlobalNetworkPolicy {
         self.spec.mistake(true, false)
     }
 
-    fn not_in_files(&self) -> Mistake {
-        hazard_in_rules(&self.spec.ingress, &self.spec.egress)
+    fn mistake_in_file(&self) -> Mistake {
+        family_conflict_in_rules(&self.spec.ingress, &self.spec.egress)
     }
 }
 
@@ -246,8 +246,8 @@ impl Checked for StagedNetworkPolicy {
         self.spec.mistake(false, true)
     }
 
-    fn not_in_files(&self) -> Mistake {
-        hazard_in_rules(&self.spec.ingress, &self.spec.egress)
+    fn mistake_in_file(&self) -> Mistake {
+        family_conflict_in_rules(&self.spec.ingress, &self.spec.egress)
     }
 }
 
@@ -256,8 +256,8 @@ impl Checked for StagedGlobalNetworkPolicy {
         self.spec.mistake(true, true)
     }
 
-    fn not_in_files(&self) -> Mistake {
-        hazard_in_rules(&self.spec.ingress, &self.spec.egress)
+    fn mistake_in_file(&self) -> Mistake {
+        family_conflict_in_rules(&self.spec.ingress, &self.spec.egress)
     }
 }
 

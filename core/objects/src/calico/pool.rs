@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use tartan_model::{Cidr, Path, Pool, PoolAccess, PoolError};
 
-use super::check::{Checked, Mistake, Treatment, Unserved};
+use super::check::{Checked, Mistake, Treatment, UnsupportedKey};
 use super::{ObjectSelector, Resource};
 use crate::meta::nullable;
 use crate::network::Preset;
@@ -138,22 +138,22 @@ impl IpPoolSpec {
 
 impl IpPool {
     /// Returns the reason why `tartan apply` would reject this pool, if any. A store may still contain such a pool.
-    pub fn hazard(&self) -> Option<String> {
-        self.not_in_files().map(|(_, reason)| reason)
+    pub fn rejection_reason(&self) -> Option<String> {
+        self.mistake_in_file().map(|(_, reason)| reason)
     }
 }
 
 impl Checked for IpPool {
-    const UNSERVED: &'static [Unserved] = &[
-        Unserved {
+    const UNSUPPORTED: &'static [UnsupportedKey] = &[
+        UnsupportedKey {
             key: "ipipMode",
-            usual: &["\"Never\""],
+            supported_values: &["\"Never\""],
             treatment: Treatment::Replaced,
             advice: "nodes use VXLAN instead, which needs UDP port 8472 (or spec.vxlan.port, if set) between them and 30 more bytes per packet",
         },
-        Unserved {
+        UnsupportedKey {
             key: "allowedUses",
-            usual: &[
+            supported_values: &[
                 "[]",
                 "[\"Workload\"]",
                 "[\"Workload\",\"Tunnel\"]",
@@ -165,7 +165,7 @@ impl Checked for IpPool {
         },
     ];
 
-    fn not_in_files(&self) -> Mistake {
+    fn mistake_in_file(&self) -> Mistake {
         let uses = &self.spec.allowed_uses;
         let is_mixed =
             uses.contains(&AllowedUse::LoadBalancer) && uses.iter().any(|it| *it != AllowedUse::LoadBalancer);

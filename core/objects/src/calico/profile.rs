@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::check::{Checked, Mistake};
-use super::rule::{hazard_in_rules, mistake_in_rules};
+use super::rule::{family_conflict_in_rules, mistake_in_rules};
 use super::{CalicoRule, Resource, kind};
 use crate::label::Labels;
 use crate::meta::nullable;
@@ -28,8 +28,8 @@ pub struct ProfileSpec {
 }
 
 impl Checked for Profile {
-    fn not_in_files(&self) -> Mistake {
-        hazard_in_rules(&self.spec.ingress, &self.spec.egress)
+    fn mistake_in_file(&self) -> Mistake {
+        family_conflict_in_rules(&self.spec.ingress, &self.spec.egress)
     }
 
     fn mistake(&self) -> Mistake {

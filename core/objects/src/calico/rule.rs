@@ -175,7 +175,7 @@ impl CalicoRule {
     }
 
     /// Returns the reason why Calico would reject this rule, although Tartan can evaluate it.
-    pub fn hazard(&self) -> Option<&'static str> {
+    pub fn rejection_reason(&self) -> Option<&'static str> {
         let mut nets = [&self.source, &self.destination]
             .into_iter()
             .flat_map(|end| end.nets.iter().chain(&end.not_nets));
@@ -257,9 +257,10 @@ pub(super) fn mistake_in_rules(ingress: &[CalicoRule], egress: &[CalicoRule]) ->
 
 /// Returns an error for the first rule whose address families conflict. Calico rejects such a rule, because it appears
 /// to protect traffic that it can never match.
-pub(super) fn hazard_in_rules(ingress: &[CalicoRule], egress: &[CalicoRule]) -> Mistake {
+pub(super) fn family_conflict_in_rules(ingress: &[CalicoRule], egress: &[CalicoRule]) -> Mistake {
     [("ingress", ingress), ("egress", egress)].into_iter().find_map(|(key, rules)| {
-        let (at, reason) = rules.iter().enumerate().find_map(|(at, rule)| Some((at, rule.hazard()?)))?;
+        let (at, reason) =
+            rules.iter().enumerate().find_map(|(at, rule)| Some((at, rule.rejection_reason()?)))?;
         Some((key, format!("{key}[{at}]: {reason}")))
     })
 }
@@ -300,7 +301,7 @@ impl EntityRule {
 
     fn wrong_global(&self) -> Option<&'static str> {
         let has_global =
-            |selector: &Option<ObjectSelector>| selector.as_ref().is_some_and(ObjectSelector::asks_global);
+            |selector: &Option<ObjectSelector>| selector.as_ref().is_some_and(ObjectSelector::uses_global);
         let namespaces = self.namespace_selector.as_ref().map(ObjectSelector::selector);
         if has_global(&self.selector) || has_global(&self.not_selector) {
             Some("global() is allowed only in namespaceSelector")

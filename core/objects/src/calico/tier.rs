@@ -35,7 +35,7 @@ const BUILT_IN: [(&str, u32, RuleAction); 3] = [
 ];
 
 impl Checked for Tier {
-    fn not_in_files(&self) -> Mistake {
+    fn mistake_in_file(&self) -> Mistake {
         let (name, order, action) =
             BUILT_IN.into_iter().find(|(name, ..)| *name == self.metadata.name.as_str())?;
         // Calico before 3.29 exports the tier `default` without an order.

@@ -199,7 +199,7 @@ impl ObjectSelector {
     }
 
     /// Returns true if the selector contains `global()`, which is only valid in a rule's `namespaceSelector`.
-    pub(crate) fn asks_global(&self) -> bool {
+    pub(crate) fn uses_global(&self) -> bool {
         fn contains_global(selector: &Selector) -> bool {
             match selector {
                 Selector::Global => true,

@@ -3,7 +3,7 @@
 use tartan_model::{Encryption, Mtu, Vni};
 
 use super::keys::Keys;
-use super::{FlannelError, Word, mtu};
+use super::{FlannelError, Note, mtu};
 use crate::network::VXLAN_PORT;
 
 /// The VXLAN overhead in bytes that flannel subtracts from the MTU, for both IPv4 and IPv6.
@@ -53,10 +53,10 @@ const REFUSED: [(&str, &str); 6] = [
 ];
 
 impl Backend {
-    pub(super) fn take(keys: &mut Keys<'_>, words: &mut Vec<Word>) -> Result<Backend, FlannelError> {
+    pub(super) fn take(keys: &mut Keys<'_>, words: &mut Vec<Note>) -> Result<Backend, FlannelError> {
         let Some(mut own) = keys.object("Backend")? else {
             let says = "not set: assuming vxlan, flannel's documented default (its code defaults to udp)";
-            words.push(Word { key: "Backend", at: None, says: says.into() });
+            words.push(Note { key: "Backend", at: None, message: says.into() });
             return Ok(Backend::with_paths(vec!["vxlan"]));
         };
         let backend = match own.text("Type")?.as_deref() {
@@ -64,11 +64,11 @@ impl Backend {
             Some("host-gw") => {
                 let says = "imported as path direct, which needs all nodes on one link. To reach nodes behind a \
                  router, add a fallback path, as in [direct, vxlan]";
-                own.word(words, "Type", says);
+                own.add_note(words, "Type", says);
                 Self::with_paths(vec!["direct"])
             }
             Some("ipip") => {
-                own.word(
+                own.add_note(
                     words,
                     "Type",
                     "IPIP is not supported: VXLAN is used instead, with 30 more bytes per packet",
@@ -76,13 +76,17 @@ impl Backend {
                 Self::with_paths(direct_if(own.flag("DirectRouting")?, "vxlan"))
             }
             None | Some("") => {
-                own.word(words, "Backend", "Type is missing, although flannel requires it; assuming vxlan");
+                own.add_note(
+                    words,
+                    "Backend",
+                    "Type is missing, although flannel requires it; assuming vxlan",
+                );
                 Self::vxlan(&mut own, words)?
             }
             Some("udp") => {
                 if own.number("Port")?.is_some() {
                     let says = "ignored: to change the port of the userspace tunnel (8473), set sleeve_port in tartand.toml";
-                    own.word(words, "Port", says);
+                    own.add_note(words, "Port", says);
                 }
                 Self::with_paths(vec!["sleeve"])
             }
@@ -99,19 +103,19 @@ impl Backend {
 
     /// Converts the backends `wireguard` and `ipsec`. Their settings are ignored, because Tartan derives keys from one
     /// password and reads peers from the store.
-    fn encrypted(own: &mut Keys<'_>, words: &mut Vec<Word>) -> Backend {
+    fn encrypted(own: &mut Keys<'_>, words: &mut Vec<Note>) -> Backend {
         let says =
             "encryption: required. Give every node the same password first: tartan encryption password";
-        own.word(words, "Type", says);
+        own.add_note(words, "Type", says);
         for key in SETTINGS {
             if own.has(key) {
-                own.word(words, key, "ignored: Tartan does not need this key");
+                own.add_note(words, key, "ignored: Tartan does not need this key");
             }
         }
         Backend { encryption: Some(Encryption::Required), ..Self::with_paths(vec!["vxlan"]) }
     }
 
-    fn vxlan(own: &mut Keys<'_>, words: &mut Vec<Word>) -> Result<Backend, FlannelError> {
+    fn vxlan(own: &mut Keys<'_>, words: &mut Vec<Note>) -> Result<Backend, FlannelError> {
         let mut backend = Self::with_paths(direct_if(own.flag("DirectRouting")?, "vxlan"));
         if let Some(vni) = own.number("VNI")? {
             let vni = u32::try_from(vni).ok().and_then(|vni| Vni::try_from(vni).ok());
@@ -120,7 +124,7 @@ impl Backend {
         }
         match own.number("Port")? {
             None => {}
-            Some(0) => own.word(words, "Port", "0 means the kernel's default port, 8472"),
+            Some(0) => own.add_note(words, "Port", "0 means the kernel's default port, 8472"),
             Some(port) => {
                 let port =
                     u16::try_from(port).map_err(|_| own.wrong("Port", "the port must be from 1 to 65535"))?;
@@ -128,10 +132,10 @@ impl Backend {
             }
         }
         if own.flag("GBP")? == Some(true) {
-            own.word(words, "GBP", "ignored: Tartan does not use VXLAN group policy");
+            own.add_note(words, "GBP", "ignored: Tartan does not use VXLAN group policy");
         }
         if own.flag("Learning")? == Some(true) {
-            own.word(
+            own.add_note(
                 words,
                 "Learning",
                 "ignored: the agent writes all forwarding entries, so MAC learning is not needed",
@@ -146,12 +150,12 @@ impl Backend {
                 "flannel sets the underlay MTU, but Tartan sets the pod MTU: {inner}. Use `auto` to derive it \
                  from the underlay"
             );
-            own.word(words, "MTU", says);
+            own.add_note(words, "MTU", says);
             backend.mtu = Some(inner);
         }
         for key in ["MacPrefix", "Name"] {
             if own.has(key) {
-                own.word(words, key, "ignored: this key is for Windows, which Tartan does not support");
+                own.add_note(words, key, "ignored: this key is for Windows, which Tartan does not support");
             }
         }
         Ok(backend)

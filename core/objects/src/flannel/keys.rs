@@ -3,7 +3,7 @@
 
 use serde_json::{Map, Value};
 
-use super::{FlannelError, Word, kind_of};
+use super::{FlannelError, Note, kind_of};
 
 /// The unread keys of a JSON object. Reading a key removes it.
 #[derive(Debug)]
@@ -80,22 +80,22 @@ impl<'a> Keys<'a> {
     }
 
     /// Adds a note about a key, with the key's position.
-    pub(super) fn word(&self, words: &mut Vec<Word>, key: &'static str, says: impl Into<String>) {
-        words.push(Word {
+    pub(super) fn add_note(&self, words: &mut Vec<Note>, key: &'static str, says: impl Into<String>) {
+        words.push(Note {
             key: self.full(key),
             at: self.offset(key).map(|at| self.position(at)),
-            says: says.into(),
+            message: says.into(),
         });
     }
 
     /// Adds an "unknown key" note for each key that has not been read.
-    pub(super) fn unknown(&self, words: &mut Vec<Word>) {
+    pub(super) fn unknown(&self, words: &mut Vec<Note>) {
         for (key, _) in self.values.iter().filter(|(_, value)| !value.is_null()) {
             let at = find(self.text.get(self.from..).unwrap_or_default(), key)
                 .map(|at| self.position(self.from + at));
             let shown: String = key.chars().take(40).collect();
             let says = format!("{shown:?} is not a flannel key; ignored");
-            words.push(Word { key: if self.is_backend { "Backend" } else { "key" }, at, says });
+            words.push(Note { key: if self.is_backend { "Backend" } else { "key" }, at, message: says });
         }
     }
 

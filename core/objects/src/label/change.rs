@@ -17,7 +17,7 @@ pub struct LabelChange {
 
 /// The error for a string that is not a valid label change.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum NoChange {
+pub enum InvalidLabelChange {
     #[error("write KEY=VALUE to set a label, as in app=web, or KEY- to remove it")]
     Form,
     /// The key or the value is invalid.
@@ -36,13 +36,13 @@ impl LabelChange {
 }
 
 impl FromStr for LabelChange {
-    type Err = NoChange;
-    fn from_str(text: &str) -> Result<LabelChange, NoChange> {
+    type Err = InvalidLabelChange;
+    fn from_str(text: &str) -> Result<LabelChange, InvalidLabelChange> {
         if let Some((key, value)) = text.split_once('=') {
             let (key, value) = (key.to_owned().try_into()?, value.to_owned().try_into()?);
             return Ok(LabelChange { key, value: Some(value) });
         }
-        let key = text.strip_suffix('-').ok_or(NoChange::Form)?;
+        let key = text.strip_suffix('-').ok_or(InvalidLabelChange::Form)?;
         Ok(LabelChange { key: key.to_owned().try_into()?, value: None })
     }
 }

@@ -31,7 +31,7 @@ pub(super) struct KindInfo {
 /// The error for a string that names no supported object kind.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{0:?} is not an object kind that this release supports")]
-pub struct NoKind(String);
+pub struct UnknownKind(String);
 
 impl ObjectKind {
     /// Returns the kind for a command-line word: a name, plural or kubectl abbreviation, optionally followed by a dot
@@ -141,16 +141,16 @@ impl fmt::Display for ObjectKind {
 }
 
 impl FromStr for ObjectKind {
-    type Err = NoKind;
-    fn from_str(text: &str) -> Result<Self, NoKind> {
+    type Err = UnknownKind;
+    fn from_str(text: &str) -> Result<Self, UnknownKind> {
         let kind = ObjectKind::ALL.into_iter().find(|kind| kind.to_string() == text);
-        kind.ok_or_else(|| NoKind(shorten(text)))
+        kind.ok_or_else(|| UnknownKind(shorten(text)))
     }
 }
 
 impl TryFrom<String> for ObjectKind {
-    type Error = NoKind;
-    fn try_from(text: String) -> Result<Self, NoKind> {
+    type Error = UnknownKind;
+    fn try_from(text: String) -> Result<Self, UnknownKind> {
         text.parse()
     }
 }

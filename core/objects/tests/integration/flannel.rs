@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use insta::assert_snapshot;
 use proptest::prelude::*;
-use tartan_objects::flannel::{MAX_CONF, import, within};
+use tartan_objects::flannel::{MAX_CONF, import, with_position};
 use tartan_objects::object::parse;
 
 /// Returns the output of an import: notes and errors (prefixed with `!`), followed by the network as YAML.
@@ -12,15 +12,15 @@ fn output(text: &str) -> String {
     let mut out = String::new();
     match import(text, &"default".parse().unwrap()) {
         Ok(imported) => {
-            for word in &imported.words {
-                writeln!(out, "! {}", within("net-conf.json", word.at, word)).unwrap();
+            for word in &imported.notes {
+                writeln!(out, "! {}", with_position("net-conf.json", word.at, word)).unwrap();
             }
             let yaml = serde_saphyr::to_string(&imported.network).unwrap();
             let json = serde_json::to_string(&imported.network).unwrap();
             assert_eq!(parse("it", &json).unwrap(), parse("it", &yaml).unwrap());
             out + &yaml
         }
-        Err(error) => format!("! error: {}\n", within("net-conf.json", error.at(), &error)),
+        Err(error) => format!("! error: {}\n", with_position("net-conf.json", error.at(), &error)),
     }
 }
 

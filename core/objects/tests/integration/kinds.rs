@@ -169,8 +169,8 @@ fn host_bits_of_a_range_are_dropped() {
 #[test]
 fn comparison_can_ignore_the_source_position() {
     let (first, second) = (one(POLICY), one(&format!("# moved\n{POLICY}")));
-    assert!(first != second && first.says_the_same(&second));
-    assert!(!first.says_the_same(&one(&POLICY.replace("web", "db"))));
+    assert!(first != second && first.eq_ignoring_source(&second));
+    assert!(!first.eq_ignoring_source(&one(&POLICY.replace("web", "db"))));
 }
 
 #[test]

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use tartan_api::explain::{Explain, Party as PartyRef, Place, RuleName};
+use tartan_api::explain::{Explain, Party as PartyRef, RuleName, SourceLocation};
 use tartan_model::{Cidr, Family, Name, PolicyName};
 use tartan_objects::calico::{CalicoNode, HostEndpointSpec, HostInterface};
 use tartan_objects::core_v1::{self as written, Pod, PodObject};
-use tartan_objects::endpoint::{automatic_host_labels, built_in_node_labels, selectable};
+use tartan_objects::endpoint::{automatic_host_labels, built_in_node_labels, valid_labels};
 use tartan_objects::istio::has_proxy;
 use tartan_objects::label::{Labels, texts};
 use tartan_objects::meta::{ObjectMeta, Source};
@@ -106,7 +106,7 @@ impl OfflineCluster {
         site.book.set_pools(&pools, &own);
         let with_labels = |(name, addresses): (&&str, &Vec<IpAddr>)| {
             let labels =
-                nodes.labels.get(name).cloned().unwrap_or_else(|| selectable(&built_in_node_labels(name)));
+                nodes.labels.get(name).cloned().unwrap_or_else(|| valid_labels(&built_in_node_labels(name)));
             ((*name).to_owned(), labels, addresses.clone())
         };
         site.book.set_nodes(nodes.addresses.iter().map(with_labels).collect());
@@ -225,7 +225,7 @@ impl OfflineCluster {
             Kind::Waypoint => ("Gateway", Some(GATEWAY_API_VERSION.to_owned())),
         };
         let (namespace, name) = (policy.namespace.clone(), policy.name.clone());
-        let source = self.sources.get(policy).map(Place::from);
+        let source = self.sources.get(policy).map(SourceLocation::from);
         RuleName { kind: kind.into(), api_version, namespace, name, index, source }
     }
 
@@ -347,7 +347,7 @@ impl<'a> Nodes<'a> {
     /// Adds a Node. An export can contain both Kubernetes' and Calico's Node for one machine.
     fn add_node(&mut self, node: &'a CalicoNode) {
         let name = node.metadata.name.as_str();
-        let labels = self.labels.entry(name).or_insert_with(|| selectable(&built_in_node_labels(name)));
+        let labels = self.labels.entry(name).or_insert_with(|| valid_labels(&built_in_node_labels(name)));
         labels.extend(node.metadata.labels.clone());
         let own = self.addresses.entry(name).or_default();
         for address in &node.spec.addresses {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tartan_model::{Name, ObjectName};
-use tartan_objects::call::CallMatch;
+use tartan_objects::http::RequestMatch;
 use tartan_objects::object::PolicyObjectKind;
 
 use super::Rulebook;
@@ -84,7 +84,10 @@ impl<K: Key> Rulebook<K> {
             })
         });
         let hazards = self.objects.iter().filter_map(|((kind, name), object)| {
-            Some(PolicyWarning::Hazard { reason: object.hazard()?, object: PolicyId::of(*kind, name) })
+            Some(PolicyWarning::Hazard {
+                reason: object.rejection_reason()?,
+                object: PolicyId::of(*kind, name),
+            })
         });
         no_tier
             .chain(request_rules)
@@ -110,7 +113,7 @@ impl<K: Key> Rulebook<K> {
 }
 
 /// Counts the ingress rules, as the user wrote them, that have an HTTP condition for which `predicate` returns true.
-pub(crate) fn count_request_rules(policy: &Policy, predicate: impl Fn(&CallMatch) -> bool) -> usize {
+pub(crate) fn count_request_rules(policy: &Policy, predicate: impl Fn(&RequestMatch) -> bool) -> usize {
     let has_condition = |rule: &&Rule| rule.request.as_ref().is_some_and(|call| predicate(call));
     let numbers = policy.ingress.iter().flatten().filter(has_condition).map(|rule| rule.number);
     numbers.collect::<BTreeSet<usize>>().len()

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tartan_model::{Cidr, Family, Verdict};
 use tartan_objects::core_v1::PodObject;
-use tartan_objects::endpoint::selectable;
+use tartan_objects::endpoint::valid_labels;
 use tartan_objects::object::{Object, ObjectKind, PolicyObject};
 use tartan_objects::policy::Protocol;
 use tartan_oracle::cases::world::{self, NAMESPACES, OUTSIDE, SERVED_PORTS};
@@ -111,7 +111,7 @@ impl CaseRunner {
         let endpoint = Endpoint {
             namespace: Some(namespace.parse().unwrap()),
             name: name.parse().unwrap(),
-            labels: Arc::new(selectable(self.pods.get(pod).unwrap())),
+            labels: Arc::new(valid_labels(self.pods.get(pod).unwrap())),
             account: object.and_then(|object| object.service_account.clone()),
             addresses: vec![address(self.family, pod)],
             ports: ports.into(),

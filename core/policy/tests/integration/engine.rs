@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 use tartan_model::{Direction, NodeName, PolicyName, Verdict};
-use tartan_objects::endpoint::selectable;
+use tartan_objects::endpoint::valid_labels;
 use tartan_objects::label::LabelSelector;
 use tartan_objects::meta::{Annotations, ObjectMeta};
 use tartan_objects::policy::{
@@ -195,7 +195,7 @@ fn pod(app: &str, address: &str, local: bool) -> Endpoint {
     Endpoint {
         namespace: Some("x".parse().unwrap()),
         name: app.parse().unwrap(),
-        labels: Arc::new(selectable(&[("app".to_owned(), app.to_owned())].into())),
+        labels: Arc::new(valid_labels(&[("app".to_owned(), app.to_owned())].into())),
         account: None,
         addresses: vec![address.parse().unwrap()],
         ports: Arc::default(),
@@ -241,7 +241,7 @@ fn exceeding_the_size_limit_denies_everything() {
 fn shared_address_is_allowed_only_if_both_pods_are() {
     let selector = |app: &str| {
         let labels = [("app".to_owned(), app.to_owned())].into();
-        LabelSelector { match_labels: selectable(&labels), match_expressions: Vec::new() }
+        LabelSelector { match_labels: valid_labels(&labels), match_expressions: Vec::new() }
     };
     let friends = Peer::Pods { namespaces: None, pods: Some(selector("friend")) };
     let rule = IngressRule { from: Parts(vec![friends]), ports: Parts::default() };

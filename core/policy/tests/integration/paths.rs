@@ -1,13 +1,14 @@
 //! Tests path matching against paths crafted to bypass a rule, and against harmless paths that look similar.
 
-use tartan_objects::call::{CallMatch, HttpRequest, Pattern, TextMatch};
+use tartan_objects::http::{HttpRequest, Pattern, RequestMatch, TextMatch};
 use tartan_policy::form::Action;
 use tartan_policy::request::{NormalizedRequest, ProxyRequest, matches_request};
 
 /// Returns true if a request for `path` matches a rule with the prefix `/api` and the exact path `/login`.
 fn matches_rule(path: &str, action: Action) -> bool {
     let any_of = vec![Pattern::Prefix("/api".into()), Pattern::Exact("/login".into())];
-    let condition = CallMatch { paths: TextMatch { any_of, none_of: Vec::new() }, ..CallMatch::default() };
+    let condition =
+        RequestMatch { paths: TextMatch { any_of, none_of: Vec::new() }, ..RequestMatch::default() };
     let request = HttpRequest { method: "GET".into(), path: path.into(), host: String::new() };
     matches_request(
         &condition,

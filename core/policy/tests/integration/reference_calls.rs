@@ -8,7 +8,7 @@ use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 use serde_json::{Value, json};
 use tartan_model::{ObjectName, Verdict};
-use tartan_objects::call::HttpRequest;
+use tartan_objects::http::HttpRequest;
 use tartan_objects::istio::PROXY_LABEL;
 use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 use tartan_oracle::generate::objects::object;

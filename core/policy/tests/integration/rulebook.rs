@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde_json::json;
 use tartan_model::{Name, ObjectName, PolicyName, Stage, StageVerdict, Verdict};
-use tartan_objects::endpoint::selectable;
+use tartan_objects::endpoint::valid_labels;
 use tartan_objects::object::{Object, PolicyObject, PolicyObjectKind, parse};
 use tartan_objects::service::Backend;
 use tartan_policy::explain::{DEFAULT_CLIENT_PORT, Explanation, Flow};
@@ -65,7 +65,7 @@ fn pod(app: &str, address: &str, local: bool) -> Endpoint {
     Endpoint {
         namespace: Some(name("x")),
         name: name(app),
-        labels: Arc::new(selectable(&[("app".to_owned(), app.to_owned())].into())),
+        labels: Arc::new(valid_labels(&[("app".to_owned(), app.to_owned())].into())),
         account: None,
         addresses: vec![at(address)],
         ports: [NamedPort { name: "web".into(), protocol: TCP, port: 8080 }].into(),

@@ -6,8 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use tartan_model::{Name, Verdict};
-use tartan_objects::call::HttpRequest;
-use tartan_objects::endpoint::selectable;
+use tartan_objects::endpoint::valid_labels;
+use tartan_objects::http::HttpRequest;
 use tartan_objects::istio::{GATEWAY_NAME, MANAGED, PROXY_LABEL, USE_WAYPOINT};
 use tartan_objects::object::{Object, PolicyObjectKind, parse};
 use tartan_policy::explain::{DEFAULT_CLIENT_PORT, Explanation, Flow};
@@ -30,7 +30,7 @@ fn pod(name: &str, address: &str, labels: &[(&str, &str)]) -> Endpoint {
     Endpoint {
         namespace: "shop".parse().ok(),
         name: name.parse().unwrap(),
-        labels: Arc::new(selectable(&own)),
+        labels: Arc::new(valid_labels(&own)),
         account: name.parse().ok(),
         addresses: vec![address.parse().unwrap()],
         ports: [NamedPort { name: "http".into(), protocol: 6, port: 8080 }].into(),

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tartan_model::{Direction, NodeName, Stage, StageVerdict};
-use tartan_objects::endpoint::selectable;
+use tartan_objects::endpoint::valid_labels;
 use tartan_objects::object::PolicyObject;
 use tartan_oracle::reference::{self, Cluster, Flow};
 use tartan_policy::form::{Endpoint, NamedPort};
@@ -218,7 +218,7 @@ fn endpoint(pod: &reference::Pod, node: Option<&NodeName>) -> Endpoint {
     Endpoint {
         namespace: Some(pod.name.namespace.clone()),
         name: pod.name.name.clone(),
-        labels: Arc::new(selectable(&pod.labels)),
+        labels: Arc::new(valid_labels(&pod.labels)),
         account: pod.account.clone(),
         addresses: pod.addresses.clone(),
         ports: ports.collect(),

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use tartan_bgp::{PeerConfig, State};
+use tartan_testkit::wait_until;
 use tempfile::tempdir;
 
 use crate::CHANNEL;
-use crate::daemons::{Bird, PATIENCE, bird_config, frr_config, start_frr, wait_until};
+use crate::daemons::{Bird, PATIENCE, bird_config, frr_config, start_frr};
 use crate::driver::Driver;
 use crate::kind::{Kind, with_both_kinds};
 use crate::lan::{Lan, config, sessions};
@@ -41,7 +42,7 @@ fn connect_at_one_moment(kind: Kind) {
 /// one that the speaker has made.
 fn collide(mut driver: Driver, expected: Vec<(IpAddr, bool)>) {
     let mut called = BTreeSet::new();
-    wait_until("one connection with each is left, and the session is up", || {
+    wait_until("one connection with each is left, and the session is up", PATIENCE, || {
         for (peer, theirs) in driver.accept() {
             let is_first = called.insert(peer);
             let ours = is_first.then(|| driver.connect(peer));

@@ -3,12 +3,13 @@
 use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tartan_bgp::{AnyCommunity, Community, LargeCommunity};
 use tartan_model::Family;
+use tartan_testkit::wait_until;
 
 use crate::kind::Kind;
 use crate::lan::{Lan, addresses, prefixes};
@@ -21,15 +22,6 @@ pub(crate) const ROUTER_TAGS: [AnyCommunity; 2] = [
     AnyCommunity::Plain(Community((65000 << 16) | 7)),
     AnyCommunity::Large(LargeCommunity([4_200_000_000, 1, 2])),
 ];
-
-#[track_caller]
-pub(crate) fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let until = Instant::now() + PATIENCE;
-    while !is_so() {
-        assert!(Instant::now() < until, "not within {PATIENCE:?}: {what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
 
 /// A daemon that ends with this.
 pub(crate) struct Daemon(Child);
@@ -129,7 +121,7 @@ pub(crate) fn start_frr(
     // Left by one that was killed.
     let _ = fs::remove_file(&socket);
     let daemon = Daemon::start(&mut command);
-    wait_until(&format!("{name} is ready"), || Path::new(&socket).exists());
+    wait_until(&format!("{name} is ready"), PATIENCE, || Path::new(&socket).exists());
     daemon
 }
 

@@ -1,14 +1,14 @@
 //! The speaker with BIRD, FRR, GoBGP and ExaBGP at once, each with a session of each family.
 
+use crate::daemons::PATIENCE;
 use tartan_bgp::{PeerConfig, SpeakerConfig};
 use tartan_io_bgp::Desired;
 use tartan_model::Cidr;
+use tartan_testkit::wait_until;
 use tempfile::tempdir;
 
 use crate::CHANNEL;
-use crate::daemons::{
-    Bird, ROUTER_TAGS, ask_frr, bird_config, frr_config, frr_routes, start_frr, wait_until,
-};
+use crate::daemons::{Bird, ROUTER_TAGS, ask_frr, bird_config, frr_config, frr_routes, start_frr};
 use crate::kind::Kind;
 use crate::lan::{Lan, OWN_AS, OWN_TAGS, config, prefixes, sessions};
 use crate::others::{exabgp_updates, gobgp_routes, start_exabgp, start_gobgp};
@@ -41,7 +41,9 @@ fn assert_all_exchange(name: &str, own_as: u32, router_ases: [u32; 4]) {
     let _gobgp = start_gobgp(&lan, 4, gobgp, kinds[2], true);
 
     for (number, router) in (2..).zip(ROUTERS) {
-        wait_until(&format!("the routes of {router} are known"), || speaker.count_known(number) == 2);
+        wait_until(&format!("the routes of {router} are known"), PATIENCE, || {
+            speaker.count_known(number) == 2
+        });
     }
     let paths = speaker.server.ask_paths(None, 100).recv().unwrap();
     assert_eq!(paths.len(), 8);
@@ -49,10 +51,10 @@ fn assert_all_exchange(name: &str, own_as: u32, router_ases: [u32; 4]) {
         assert!(ROUTER_TAGS.iter().all(|tag| path.attributes.has(*tag)), "{path:?}");
     }
     let details = |prefix: Cidr| ask_frr(frr, &[&format!("show bgp {} unicast {prefix}", prefix.family())]);
-    wait_until("BIRD knows the speaker's routes", || has_own(&bird.routes()));
-    wait_until("FRR knows them", || has_own(&prefixes(1).map(details).concat()));
-    wait_until("GoBGP knows them", || has_own(&gobgp_routes(&lan, 4)));
-    wait_until("ExaBGP knows them", || has_own(&exabgp_updates(exabgp)));
+    wait_until("BIRD knows the speaker's routes", PATIENCE, || has_own(&bird.routes()));
+    wait_until("FRR knows them", PATIENCE, || has_own(&prefixes(1).map(details).concat()));
+    wait_until("GoBGP knows them", PATIENCE, || has_own(&gobgp_routes(&lan, 4)));
+    wait_until("ExaBGP knows them", PATIENCE, || has_own(&exabgp_updates(exabgp)));
 
     let in_bird = || sum_behind(&bird.ask(&["show", "protocols", "all"]), "Import updates:");
     let in_frr = || sum_behind(&ask_frr(frr, &["show bgp neighbors json"]), "\"updatesRecv\":");
@@ -60,17 +62,17 @@ fn assert_all_exchange(name: &str, own_as: u32, router_ases: [u32; 4]) {
     speaker.take_lost();
     bird.ask(&["reload", "in", "all"]);
     ask_frr(frr, &["clear bgp * soft in"]);
-    wait_until("BIRD gets all routes again", || in_bird() > by_bird);
-    wait_until("FRR does", || in_frr() > by_frr);
+    wait_until("BIRD gets all routes again", PATIENCE, || in_bird() > by_bird);
+    wait_until("FRR does", PATIENCE, || in_frr() > by_frr);
     bird.ask(&["reload", "out", "all"]);
-    wait_until("BIRD announces its routes again", || {
+    wait_until("BIRD announces its routes again", PATIENCE, || {
         speaker.reported(2).into_iter().zip(reported).all(|(now, before)| now > before)
     });
     let lost = speaker.take_lost();
     assert!(prefixes(2).iter().all(|prefix| !lost.contains(prefix)), "{lost:?}");
 
     speaker.server.leave();
-    wait_until("the routers have forgotten the speaker's routes", || {
+    wait_until("the routers have forgotten the speaker's routes", PATIENCE, || {
         let shown = [bird.routes(), frr_routes(frr), gobgp_routes(&lan, 4)].concat();
         prefixes(1).iter().all(|prefix| !shown.contains(&prefix.to_string()))
     });

@@ -3,13 +3,15 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use crate::daemons::PATIENCE;
 use tartan_bgp::PeerConfig;
 use tartan_io_bgp::Desired;
 use tartan_model::{Cidr, Family};
+use tartan_testkit::wait_until;
 use tempfile::tempdir;
 
 use crate::CHANNEL;
-use crate::daemons::{Bird, bird_config, frr_config, start_frr, wait_until};
+use crate::daemons::{Bird, bird_config, frr_config, start_frr};
 use crate::kind::{Kind, with_both_kinds};
 use crate::lan::{Lan, Speaker, addresses, sessions};
 
@@ -48,7 +50,7 @@ fn announce_too_much(kind: Kind) {
 /// Waits until this was the reason at each of the four sessions once.
 fn wait_until_refused(speaker: &Speaker, reason: &str) {
     let mut refused: BTreeSet<IpAddr> = BTreeSet::new();
-    wait_until(reason, || {
+    wait_until(reason, PATIENCE, || {
         let peers = speaker.server.peers().unwrap();
         let is_refused = peers.iter().filter(|peer| peer.last_error.as_deref() == Some(reason));
         refused.extend(is_refused.map(|peer| peer.address));

@@ -28,12 +28,14 @@ mod shutdown;
 use std::num::NonZeroU8;
 use std::time::{Duration, Instant};
 
+use crate::daemons::PATIENCE;
 use nix::sys::signal::Signal;
 use tartan_bgp::bfd::{self, Timing, Watch};
 use tartan_bgp::{Password, PeerConfig, State};
 use tartan_io_bgp::Desired;
+use tartan_testkit::wait_until;
 
-use daemons::{Bird, Daemon, ask_frr, bird_config, frr_config, frr_routes, start_frr, wait_until};
+use daemons::{Bird, Daemon, ask_frr, bird_config, frr_config, frr_routes, start_frr};
 use kind::{Kind, with_both_kinds};
 use lan::{Lan, Speaker, addresses, prefixes, sessions};
 
@@ -82,33 +84,36 @@ fn desired(kind: Kind, security: Security) -> Desired {
 
 /// Each side has to get the two prefixes of the other. `shown` asks the router for its routes.
 fn assert_exchanged(mut speaker: Speaker, mut shown: impl FnMut() -> String) {
-    wait_until("the router's routes are known", || speaker.count_known(2) == 2);
-    wait_until("the router knows the speaker's routes", || {
+    wait_until("the router's routes are known", PATIENCE, || speaker.count_known(2) == 2);
+    wait_until("the router knows the speaker's routes", PATIENCE, || {
         let shown = shown();
         shown.contains("10.1.0.0/24") && shown.contains("fd01::/64")
     });
-    wait_until("both sessions are up", || {
+    wait_until("both sessions are up", PATIENCE, || {
         let peers = speaker.server.peers().unwrap();
         peers.iter().all(|peer| peer.state == State::Established && peer.received == 1)
     });
     speaker.server.leave();
-    wait_until("the router has forgotten them", || !shown().contains("10.1.0.0/24"));
+    wait_until("the router has forgotten them", PATIENCE, || !shown().contains("10.1.0.0/24"));
 }
 
 /// A router that hangs loses its routes at once, and gets them back when it goes on.
 fn assert_noticed(mut speaker: Speaker, daemons: &[&Daemon]) {
-    wait_until("BFD is up", || {
+    wait_until("BFD is up", PATIENCE, || {
         let states = speaker.server.bfd_states().unwrap().into_values();
         states.eq([bfd::State::Up; 2])
     });
-    wait_until("the router's routes are known", || speaker.count_known(2) == 2);
+    wait_until("the router's routes are known", PATIENCE, || speaker.count_known(2) == 2);
+    // Until its next packet, a router whose session has just come up may announce an interval of a second (RFC 5880,
+    // section 6.8.3). The detection time would then be 3 s.
+    std::thread::sleep(Duration::from_millis(1100));
     daemons.iter().for_each(|daemon| daemon.signal(Signal::SIGSTOP));
     let start = Instant::now();
-    wait_until("its routes are gone", || speaker.count_known(2) == 0);
+    wait_until("its routes are gone", PATIENCE, || speaker.count_known(2) == 0);
     let time = start.elapsed();
     daemons.iter().for_each(|daemon| daemon.signal(Signal::SIGCONT));
     assert!(time < NOTICED, "{time:?}");
-    wait_until("its routes are back", || speaker.count_known(2) == 2);
+    wait_until("its routes are back", PATIENCE, || speaker.count_known(2) == 2);
 }
 
 #[test]
@@ -135,7 +140,7 @@ fn frr_that_hangs() {
         let bgpd = start("bgpd", &frr_config(2, kind, &[1], &[], false), &[]);
         let mut speaker = lan.speak(1, desired(kind, Security::default()));
         // FRR would begin BFD anew when the sessions are up.
-        wait_until("the router's routes are known", || speaker.count_known(2) == 2);
+        wait_until("the router's routes are known", PATIENCE, || speaker.count_known(2) == 2);
         let in_bgp = format!("router bgp {}", kind.router_as);
         let watch = addresses(1).map(|own| format!("neighbor {own} bfd"));
         ask_frr(folder.path(), &["configure terminal", &in_bgp, &watch[0], &watch[1]]);
@@ -175,7 +180,7 @@ fn settings_that_do_not_fit_are_told() {
     let speaker = lan.speak(1, desired(kind, wrong));
     for (settings, reason) in [(wrong, "the passwords differ"), (BOTH, "without TTL security")] {
         speaker.server.set(desired(kind, settings));
-        wait_until(reason, || {
+        wait_until(reason, PATIENCE, || {
             let says_why = |error: &String| error.contains(reason);
             let peers = speaker.server.peers().unwrap();
             peers.iter().all(|peer| peer.last_error.as_ref().is_some_and(says_why))

@@ -2,11 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use crate::daemons::PATIENCE;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tartan_bgp::PeerConfig;
 use tartan_io_bgp::Desired;
+use tartan_testkit::wait_until;
 
-use crate::daemons::wait_until;
 use crate::lan::{Lan, OWN_AS, Speaker, addresses, prefixes};
 
 const NODES: u8 = 50;
@@ -29,7 +30,9 @@ fn fifty_nodes_know_all_routes_within_ten_seconds() {
     let mut speakers: Vec<Speaker> = (1..=NODES).map(speak).collect();
     for (number, speaker) in (1..).zip(&mut speakers) {
         for other in (1..=NODES).filter(|other| *other != number) {
-            wait_until(&format!("{number} knows the routes of {other}"), || speaker.count_known(other) == 2);
+            wait_until(&format!("{number} knows the routes of {other}"), PATIENCE, || {
+                speaker.count_known(other) == 2
+            });
         }
     }
     let time = start.elapsed();

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use crate::daemons::PATIENCE;
 use tartan_bgp::{PeerConfig, SpeakerConfig};
 use tartan_io_bgp::Desired;
+use tartan_testkit::wait_until;
 use tempfile::tempdir;
 
 use crate::CHANNEL;
-use crate::daemons::{Bird, ask_frr, bird_config, frr_config, frr_routes, start_frr, wait_until};
+use crate::daemons::{Bird, ask_frr, bird_config, frr_config, frr_routes, start_frr};
 use crate::kind::{Kind, with_both_kinds};
 use crate::lan::{Lan, addresses, config, prefixes};
 
@@ -35,11 +37,13 @@ fn exchange_by_ipv4(kind: Kind) {
     let own_routes = prefixes(1).map(|prefix| (prefix, Vec::new())).into();
     let mut speaker = lan.speak(1, Desired { peers, own: own_routes, ..Desired::default() });
     for number in [2, 3] {
-        wait_until(&format!("both routes of router {number} are known"), || speaker.count_known(number) == 2);
+        wait_until(&format!("both routes of router {number} are known"), PATIENCE, || {
+            speaker.count_known(number) == 2
+        });
     }
     let has_own = |shown: &str| prefixes(1).iter().all(|prefix| shown.contains(&prefix.to_string()));
-    wait_until("BIRD knows the speaker's routes", || has_own(&bird.routes()));
-    wait_until("FRR knows them", || has_own(&frr_routes(in_frr)));
+    wait_until("BIRD knows the speaker's routes", PATIENCE, || has_own(&bird.routes()));
+    wait_until("FRR knows them", PATIENCE, || has_own(&frr_routes(in_frr)));
 }
 
 #[test]
@@ -68,15 +72,15 @@ fn exchange_by_ipv6(kind: Kind) {
     let mut speaker = lan.start(1, by_ipv6, false, desired);
     for number in [2, 3] {
         let next_hops = BTreeSet::from([addresses(number)[1]]);
-        wait_until(&format!("both routes of router {number} go by IPv6"), || {
+        wait_until(&format!("both routes of router {number} go by IPv6"), PATIENCE, || {
             prefixes(number).iter().all(|prefix| speaker.next_hops(prefix) == next_hops)
         });
     }
     let [prefix, _] = prefixes(1).map(|prefix| prefix.to_string());
-    wait_until("BIRD knows the speaker's route", || {
+    wait_until("BIRD knows the speaker's route", PATIENCE, || {
         bird.ask(&["show", "route", &prefix, "all"]).contains(&format!("BGP.next_hop: {own}"))
     });
-    wait_until("FRR knows it", || {
+    wait_until("FRR knows it", PATIENCE, || {
         let shown = ask_frr(in_frr, &[&format!("show bgp ipv4 unicast {prefix} json")]);
         shown.contains(&format!("\"ip\":\"{own}\""))
     });

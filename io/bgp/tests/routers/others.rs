@@ -4,9 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use crate::daemons::PATIENCE;
 use tartan_model::Family;
+use tartan_testkit::wait_until;
 
-use crate::daemons::{Daemon, wait_until};
+use crate::daemons::Daemon;
 use crate::kind::Kind;
 use crate::lan::{Lan, addresses, prefixes};
 
@@ -35,7 +37,9 @@ pub(crate) fn start_gobgp(lan: &Lan, number: u8, folder: &Path, kind: Kind, is_p
         let (family, prefix) = (family.to_string(), prefix.to_string());
         let tags = ["community", COMMUNITY, "large-community", LARGE_COMMUNITY];
         let words = [&["gobgp", "global", "rib", "add", "-a", &family, &prefix][..], &tags].concat();
-        wait_until("GoBGP takes a route", || lan.command(number, &words).output().unwrap().status.success());
+        wait_until("GoBGP takes a route", PATIENCE, || {
+            lan.command(number, &words).output().unwrap().status.success()
+        });
     }
     daemon
 }

@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use crate::daemons::PATIENCE;
 use tartan_bgp::PeerConfig;
 use tartan_io_bgp::Desired;
 use tartan_model::{Cidr, Family};
+use tartan_testkit::wait_until;
 use tempfile::tempdir;
 
-use crate::daemons::{Bird, bird_config, frr_config, start_frr, wait_until};
+use crate::daemons::{Bird, bird_config, frr_config, start_frr};
 use crate::kind::{Kind, with_both_kinds};
 use crate::lan::{Lan, Speaker, addresses, prefixes, sessions};
 
@@ -25,7 +27,7 @@ pub(crate) fn wait_until_reached_by(speaker: &mut Speaker, numbers: &[u8]) {
     for (family, prefix) in shared().into_iter().enumerate() {
         let next_hops: BTreeSet<IpAddr> = numbers.iter().map(|number| addresses(*number)[family]).collect();
         let what = format!("{prefix} is reached by {next_hops:?}");
-        wait_until(&what, || speaker.next_hops(&prefix) == next_hops);
+        wait_until(&what, PATIENCE, || speaker.next_hops(&prefix) == next_hops);
     }
 }
 

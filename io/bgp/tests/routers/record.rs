@@ -6,12 +6,14 @@ use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
 
+use crate::daemons::PATIENCE;
 use nix::sys::signal::Signal;
 use tartan_bgp::{PeerConfig, SpeakerConfig, State};
+use tartan_testkit::wait_until;
 use tempfile::{TempDir, tempdir};
 
 use crate::CHANNEL;
-use crate::daemons::{Bird, Daemon, ask, ask_frr, bird_config, frr_config, start_frr, wait_until};
+use crate::daemons::{Bird, Daemon, ask, ask_frr, bird_config, frr_config, start_frr};
 use crate::driver::Driver;
 use crate::kind::Kind;
 use crate::lan::{Lan, config, sessions};
@@ -36,7 +38,7 @@ impl Recorder {
     }
 
     fn wait_for_routes(&mut self) {
-        wait_until("both sessions are up, and have a route", || {
+        wait_until("both sessions are up, and have a route", PATIENCE, || {
             self.driver.step();
             let peers = self.driver.peers();
             peers.iter().all(|peer| peer.state == State::Established && peer.received == 1)
@@ -45,12 +47,12 @@ impl Recorder {
 
     /// Goes on until each session had two keepalives by time, ends the router, and writes the file.
     fn finish(mut self, name: &str, router: &Daemon, version: &str) {
-        wait_until("keepalives have come", || {
+        wait_until("keepalives have come", PATIENCE, || {
             self.driver.step();
             self.driver.recording.matches(" Keepalive").count() >= 6
         });
         router.signal(Signal::SIGTERM);
-        wait_until("the router has ended its sessions", || {
+        wait_until("the router has ended its sessions", PATIENCE, || {
             self.driver.step();
             self.driver.connections().is_empty()
         });

@@ -1,10 +1,12 @@
 //! Route reflectors (RFC 4456): the speaker as one, and as a client of BIRD and FRR. All are of one AS.
 
+use crate::daemons::PATIENCE;
 use tartan_bgp::{Export, PeerConfig};
 use tartan_io_bgp::Desired;
+use tartan_testkit::wait_until;
 
 use crate::CHANNEL;
-use crate::daemons::{Bird, bird_config, frr_config, frr_routes, start_frr, wait_until};
+use crate::daemons::{Bird, bird_config, frr_config, frr_routes, start_frr};
 use crate::kind::Kind;
 use crate::lan::{Lan, OWN_AS, addresses, prefixes, sessions};
 
@@ -17,7 +19,7 @@ fn assert_reflected(lan: &Lan) {
         lan.speak(number, Desired { peers, own, ..Desired::default() })
     });
     for (speaker, other) in speakers.iter_mut().zip([3, 1]) {
-        wait_until("the other speaker's routes are known", || speaker.count_known(other) == 2);
+        wait_until("the other speaker's routes are known", PATIENCE, || speaker.count_known(other) == 2);
     }
 }
 
@@ -55,6 +57,6 @@ fn the_speaker_reflects_for_bird_and_frr() {
         let next_hops = addresses(number).map(|address| address.to_string());
         words.iter().chain(&next_hops).all(|word| routes.contains(word))
     };
-    wait_until("BIRD knows the routes of FRR", || shows(&bird.routes(), 3));
-    wait_until("FRR knows the routes of BIRD", || shows(&frr_routes(frr.path()), 2));
+    wait_until("BIRD knows the routes of FRR", PATIENCE, || shows(&bird.routes(), 3));
+    wait_until("FRR knows the routes of BIRD", PATIENCE, || shows(&frr_routes(frr.path()), 2));
 }

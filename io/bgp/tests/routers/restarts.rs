@@ -1,11 +1,13 @@
 //! Restarts, and what they cost: BIRD and FRR with graceful restart (RFC 4724), and FRR's notifications (RFC 8538).
 
+use crate::daemons::PATIENCE;
 use tartan_bgp::{PeerConfig, State};
 use tartan_io_bgp::Desired;
+use tartan_testkit::wait_until;
 use tempfile::tempdir;
 
 use crate::CHANNEL;
-use crate::daemons::{Bird, ask_frr, bird_config, frr_config, frr_routes, start_frr, wait_until};
+use crate::daemons::{Bird, ask_frr, bird_config, frr_config, frr_routes, start_frr};
 use crate::kind::{Kind, with_both_kinds};
 use crate::lan::{Lan, Speaker, config, prefixes, sessions};
 
@@ -20,16 +22,16 @@ fn desired(kind: Kind) -> Desired {
 }
 
 fn wait_until_up(speaker: &mut Speaker) {
-    wait_until("all sessions are up", || {
+    wait_until("all sessions are up", PATIENCE, || {
         let peers = speaker.server.peers().unwrap();
         peers.iter().all(|peer| peer.state == State::Established)
     });
-    wait_until("all routes are known", || speaker.count_known(2) + speaker.count_known(3) == 4);
+    wait_until("all routes are known", PATIENCE, || speaker.count_known(2) + speaker.count_known(3) == 4);
 }
 
 /// Waits until a router has announced both its routes since it was asked how often it had.
 fn wait_until_repeated(speaker: &mut Speaker, number: u8, before: [usize; 2]) {
-    wait_until(&format!("router {number} has announced its routes again"), || {
+    wait_until(&format!("router {number} has announced its routes again"), PATIENCE, || {
         speaker.reported(number).into_iter().zip(before).all(|(now, before)| now > before)
     });
 }
@@ -63,7 +65,7 @@ fn restart_and_reset(kind: Kind) {
     speaker.take_lost();
     let before = [2, 3].map(|number| speaker.reported(number));
     drop(routers);
-    wait_until("the speaker notices", || {
+    wait_until("the speaker notices", PATIENCE, || {
         let peers = speaker.server.peers().unwrap();
         peers.iter().all(|peer| peer.state < State::Established)
     });
@@ -79,9 +81,9 @@ fn restart_and_reset(kind: Kind) {
         let shown = [bird.routes(), frr_routes(in_frr)];
         shown.iter().all(|shown| prefixes(1).iter().all(|prefix| shown.contains(&prefix.to_string())))
     };
-    wait_until("the routers know its routes", has_routes);
+    wait_until("the routers know its routes", PATIENCE, has_routes);
     drop(speaker);
-    wait_until("the routers notice", || {
+    wait_until("the routers notice", PATIENCE, || {
         let is_up = ask_frr(in_frr, &["show bgp summary json"]).contains("\"state\":\"Established\"");
         !is_up && !bird.ask(&["show", "protocols"]).contains("Established")
     });
@@ -99,7 +101,7 @@ fn restart_and_reset(kind: Kind) {
     ask_frr(in_frr, &["configure terminal", &in_bgp, "bgp hard-administrative-reset"]);
     ask_frr(in_frr, &["clear bgp *"]);
     let mut lost = speaker.take_lost();
-    wait_until("its routes are gone for a moment", || {
+    wait_until("its routes are gone for a moment", PATIENCE, || {
         lost.append(&mut speaker.take_lost());
         prefixes(3).iter().all(|prefix| lost.contains(prefix))
     });

@@ -3,12 +3,14 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use crate::daemons::PATIENCE;
 use tartan_bgp::{PeerConfig, Role};
 use tartan_io_bgp::Desired;
+use tartan_testkit::wait_until;
 use tempfile::tempdir;
 
 use crate::CHANNEL;
-use crate::daemons::{Bird, bird_config, frr_config, start_frr, wait_until};
+use crate::daemons::{Bird, bird_config, frr_config, start_frr};
 use crate::kind::Kind;
 use crate::lan::{Lan, prefixes, sessions};
 
@@ -33,13 +35,15 @@ fn providers_want_customers() {
     let _bgpd = start_frr(&lan, 3, folders[1].path(), "bgpd", &bgpd, &["-Z"]);
 
     let mut speaker = lan.speak(1, desired(Role::Customer));
-    wait_until("the routers' routes are known", || speaker.count_known(2) + speaker.count_known(3) == 4);
+    wait_until("the routers' routes are known", PATIENCE, || {
+        speaker.count_known(2) + speaker.count_known(3) == 4
+    });
     for path in speaker.server.ask_paths(None, 100).recv().unwrap() {
         assert_eq!(path.attributes.only_to_customer, Some(ROUTER_AS), "{path:?}");
     }
     speaker.server.set(desired(Role::Peer));
     let mut refused: BTreeSet<IpAddr> = BTreeSet::new();
-    wait_until("each session was refused for its role", || {
+    wait_until("each session was refused for its role", PATIENCE, || {
         let peers = speaker.server.peers().unwrap().into_iter();
         let is_role = |error: &str| error.contains("roles do not match");
         refused.extend(peers.filter(|it| it.last_error.as_deref().is_some_and(is_role)).map(|it| it.address));

@@ -4,9 +4,9 @@
 use etherparse::LaxIpSlice;
 use tartan_dataplane::Denial;
 use tartan_dataplane::policy::Direction;
+use tartan_dataplane::policy::rules::{LOG_GROUP, log_prefix};
 
 use crate::nft::uapi::*;
-use crate::nft::{LOG_GROUP, log_prefix};
 use crate::wire::{self, find};
 
 /// Parses the payload of a netlink message. Returns `None` unless Tartan's policy table logged the packet and its

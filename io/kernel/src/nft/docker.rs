@@ -1,18 +1,19 @@
 //! Maintains Tartan's rule in Docker's `DOCKER-USER` chain.
 //!
 //! Docker drops forwarded packets unless its own table accepts them, and no other table can override a drop. Tartan's
-//! rule accepts packets with the mark [`tartan_dataplane::PASSING`]. It is encoded the way `iptables-nft` encodes
+//! rule accepts packets with the mark [`PASSING`]. It is encoded the way `iptables-nft` encodes
 //! rules, so that `iptables -S` can list it.
 
 use netlink_packet_core::NLM_F_CREATE;
-use tartan_dataplane::PASSING;
+use tartan_dataplane::nftables::Verdict;
+use tartan_dataplane::reserved::mark::PASSING;
 use tartan_model::Family;
 
 use super::encode::{counter, expression, verdict};
 use super::foreign;
-use super::ruleset::{first_error, read_error};
 use super::socket::{self, Batch, Nftables};
 use super::uapi::*;
+use super::writer::{first_error, read_error};
 use crate::rtnl::Message;
 use crate::wire::{self, Attributes};
 use crate::{KernelError, Refused};
@@ -179,7 +180,7 @@ fn rule() -> Attributes {
     let mut comment = COMMENT.as_bytes().to_vec();
     comment.resize(XT_MAX_COMMENT_LEN, 0);
     let expressions =
-        [xt_match("mark", 1, &mark), xt_match("comment", 0, &comment), counter(), verdict(NF_ACCEPT, None)];
+        [xt_match("mark", 1, &mark), xt_match("comment", 0, &comment), counter(), verdict(&Verdict::Accept)];
     let list =
         expressions.into_iter().fold(Attributes::default(), |list, one| list.nested(NFTA_LIST_ELEM, one));
     in_chain().nested(NFTA_RULE_EXPRESSIONS, list)

@@ -1,68 +1,183 @@
-//! Encodes and decodes the set elements of the `tartan` tables, including the counters of dropped packets.
+//! Encodes and decodes set elements.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use tartan_dataplane::Protocol;
+use tartan_dataplane::nftables::{Data, Element, KeyType, Name, Set, TableId, Value, Verdict};
+use tartan_model::{Cidr, IfName, Mac, Vni};
 
-use netlink_packet_core::NLM_F_CREATE;
-use tartan_dataplane::nftables::TableFamily;
-use tartan_dataplane::{Element, ElementValue, Protocol, TABLE};
-use tartan_model::{Cidr, Family, IfName, Mac, Vni};
-
-use super::socket::Batch;
+use super::encode::{self, encode_comment, in_table, verdict_data};
+use super::socket::Nftables;
 use super::uapi::*;
+use crate::KernelError;
 use crate::wire::{self, Attributes, address, octets};
 
-/// Maximum number of elements per message. The element list must fit in one netlink attribute (64 KiB).
-const MAX_ELEMENTS_PER_MESSAGE: usize = 500;
+/// A set element as netlink carries it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct RawElement {
+    pub(super) set: Name,
+    pub(super) key: Vec<u8>,
+    /// The last key of the range, in sets with concatenated keys.
+    pub(super) end: Option<Vec<u8>>,
+    /// True if the element ends a range, in sets of plain address ranges. Its key is the first address after the range.
+    pub(super) is_interval_end: bool,
+    /// The value of a map that is not a verdict map.
+    pub(super) data: Option<Vec<u8>>,
+    pub(super) verdict: Option<Verdict>,
+    /// A comment that `nft list` shows.
+    pub(super) comment: String,
+}
 
-/// Appends messages that add (if `add` is true) or delete elements. Consecutive elements of the same set share a
-/// message.
-pub(super) fn write(batch: &mut Batch, add: bool, elements: &[&Element]) {
-    for run in elements.chunk_by(|a, b| (a.table, a.value.set()) == (b.table, b.value.set())) {
-        for chunk in run.chunks(MAX_ELEMENTS_PER_MESSAGE) {
-            write_message(batch, add, chunk);
+impl RawElement {
+    pub(super) fn new(set: impl Into<Name>, key: Vec<u8>, verdict: Option<Verdict>) -> RawElement {
+        RawElement {
+            set: set.into(),
+            key,
+            data: None,
+            end: None,
+            is_interval_end: false,
+            verdict,
+            comment: String::new(),
+        }
+    }
+
+    /// Encodes the element. If `whole` is false, omits the value and the comment, which a deletion does not need.
+    pub(super) fn encode(&self, whole: bool) -> Attributes {
+        let value = |bytes: &[u8]| Attributes::default().bytes(NFTA_DATA_VALUE, bytes);
+        let mut all = Attributes::default().nested(NFTA_SET_ELEM_KEY, value(&self.key));
+        if self.is_interval_end {
+            all = all.number(NFTA_SET_ELEM_FLAGS, NFT_SET_ELEM_INTERVAL_END);
+        }
+        if let Some(end) = &self.end {
+            all = all.nested(NFTA_SET_ELEM_KEY_END, value(end));
+        }
+        if let Some(verdict) = self.verdict.as_ref().filter(|_| whole) {
+            all = all.nested(NFTA_SET_ELEM_DATA, verdict_data(verdict));
+        }
+        if let Some(data) = self.data.as_ref().filter(|_| whole) {
+            all = all.nested(NFTA_SET_ELEM_DATA, value(data));
+        }
+        if whole && !self.comment.is_empty() {
+            all = all.bytes(NFTA_SET_ELEM_USERDATA, &encode_comment(&self.comment));
+        }
+        all
+    }
+
+    /// Decodes a dumped element. Returns `None` if it has an attribute or flag that Tartan never writes.
+    pub(super) fn decode(set: &Set, bytes: &[u8]) -> Option<RawElement> {
+        let mut element = RawElement::new(set.name.clone(), Vec::new(), None);
+        for (kind, value) in wire::attributes(bytes) {
+            match kind {
+                NFTA_SET_ELEM_KEY => element.key = wire::find(value, NFTA_DATA_VALUE)?.to_vec(),
+                NFTA_SET_ELEM_KEY_END => element.end = Some(wire::find(value, NFTA_DATA_VALUE)?.to_vec()),
+                NFTA_SET_ELEM_DATA if set.data != Data::Verdict => {
+                    element.data = Some(wire::find(value, NFTA_DATA_VALUE)?.to_vec())
+                }
+                NFTA_SET_ELEM_DATA => {
+                    element.verdict = Some(decode_verdict(wire::find(value, NFTA_DATA_VERDICT)?)?)
+                }
+                NFTA_SET_ELEM_FLAGS => match wire::be_u32(value)? {
+                    0 => {}
+                    NFT_SET_ELEM_INTERVAL_END => element.is_interval_end = true,
+                    _ => return None,
+                },
+                NFTA_SET_ELEM_USERDATA => element.comment = decode_comment(value)?,
+                NFTA_SET_ELEM_PAD => {}
+                _ => return None,
+            }
+        }
+        (!element.key.is_empty()).then_some(element)
+    }
+}
+
+/// Decodes a verdict. Returns `None` for verdicts that Tartan does not use in maps and peer sets.
+pub(super) fn decode_verdict(verdict: &[u8]) -> Option<Verdict> {
+    let chain = || Some(wire::text(wire::find(verdict, NFTA_VERDICT_CHAIN)?)?.to_owned().into());
+    match wire::be_u32(wire::find(verdict, NFTA_VERDICT_CODE)?)? as i32 {
+        NF_ACCEPT => Some(Verdict::Accept),
+        NFT_RETURN => Some(Verdict::Return),
+        NFT_JUMP => chain().map(Verdict::Jump),
+        NFT_GOTO => chain().map(Verdict::Goto),
+        _ => None,
+    }
+}
+
+/// Decodes a comment. Returns `None` unless the user data consists of exactly one comment.
+pub(super) fn decode_comment(bytes: &[u8]) -> Option<String> {
+    let [NFTNL_UDATA_RULE_COMMENT, length, text @ ..] = bytes else { return None };
+    let text = text.strip_suffix(&[0])?;
+    (text.len() + 1 == usize::from(*length)).then(|| String::from_utf8(text.to_vec()).ok()).flatten()
+}
+
+impl From<&Element> for RawElement {
+    fn from(element: &Element) -> RawElement {
+        let (key, data) = element.key_and_data();
+        RawElement {
+            end: element.set.is_interval.then(|| encode_values(key, true)),
+            data: (!data.is_empty()).then(|| encode_values(data, false)),
+            ..RawElement::new(element.set.name.clone(), encode_values(key, false), None)
         }
     }
 }
 
-/// Appends one message that adds or deletes elements of a single set, and returns its position in the batch.
-pub(super) fn write_message(batch: &mut Batch, add: bool, elements: &[&Element]) -> Option<usize> {
-    let first = elements.first()?;
-    let list = elements.iter().fold(Attributes::default(), |list, element| {
-        list.nested(NFTA_LIST_ELEM, encode_element(&element.value))
-    });
-    let attributes = Attributes::default()
-        .text(NFTA_SET_ELEM_LIST_TABLE, TABLE)
-        .text(NFTA_SET_ELEM_LIST_SET, first.value.set());
-    let (kind, flags) = if add { (NFT_MSG_NEWSETELEM, NLM_F_CREATE) } else { (NFT_MSG_DELSETELEM, 0) };
-    Some(batch.push(kind, first.table, flags, attributes.nested(NFTA_SET_ELEM_LIST_ELEMENTS, list)))
+/// Encodes a key or a map's value. Of a prefix, it takes the last address if `is_end` is true, and otherwise the first.
+fn encode_values(values: &[Value], is_end: bool) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for value in values {
+        match value {
+            Value::IfName(name) => {
+                bytes.extend(name.as_str().bytes().chain(std::iter::repeat(0)).take(IfName::MAX + 1))
+            }
+            Value::Mac(mac) => bytes.extend(mac.bytes()),
+            Value::Address(address) => bytes.extend(octets(*address)),
+            Value::Prefix(prefix) => {
+                bytes.extend(octets(if is_end { prefix.last() } else { prefix.first() }))
+            }
+            Value::Protocol(protocol) => bytes.push(protocol.number()),
+            Value::Port(port) => bytes.extend(port.to_be_bytes()),
+            Value::Vni(vni) => bytes.extend(u32::from(*vni).to_be_bytes().into_iter().skip(1)),
+            Value::Mark(mark) => bytes.extend(mark.to_ne_bytes()),
+        }
+        // In a concatenation, each field is padded to whole registers.
+        if values.len() > 1 {
+            bytes.resize(bytes.len().next_multiple_of(4), 0);
+        }
+    }
+    bytes
 }
 
-/// Encodes an element: its key, plus the end key for a range or the value for a map.
-fn encode_element(member: &ElementValue) -> Attributes {
-    let value = |bytes: &[u8]| Attributes::default().bytes(NFTA_DATA_VALUE, bytes);
-    let key = |bytes: &[u8]| Attributes::default().nested(NFTA_SET_ELEM_KEY, value(bytes));
-    let ranges = |from: &Cidr, to: &Cidr| {
-        let pair = |from, to| [octets(from), octets(to)].concat();
-        key(&pair(from.first(), to.first()))
-            .nested(NFTA_SET_ELEM_KEY_END, value(&pair(from.last(), to.last())))
+/// The inverse of [`encode_values`]. Only a prefix may differ between `first` and `last`.
+fn decode_values(types: &[KeyType], first: &[u8], last: &[u8]) -> Option<Vec<Value>> {
+    let mut offset = 0;
+    let decode = |kind: &KeyType| {
+        let range = offset..offset + encode::length(*kind);
+        offset = range.end.next_multiple_of(4);
+        let (bytes, last) = (first.get(range.clone())?, last.get(range)?);
+        Some(match kind {
+            KeyType::Prefix(_) => Cidr::between(address(bytes)?, address(last)?)?.into(),
+            _ if bytes != last => return None,
+            KeyType::IfName => wire::text(bytes)?.parse::<IfName>().ok()?.into(),
+            KeyType::Mac => Mac::from_bytes(*bytes.first_chunk()?).into(),
+            KeyType::Address(_) => address(bytes)?.into(),
+            KeyType::Protocol => Protocol::ALL.into_iter().find(|it| bytes == [it.number()])?.into(),
+            KeyType::Port => u16::from_be_bytes(*bytes.first_chunk()?).into(),
+            KeyType::Vni => {
+                Vni::try_from(bytes.iter().fold(0, |vni, byte| vni << 8 | u32::from(*byte))).ok()?.into()
+            }
+            KeyType::Mark => u32::from_ne_bytes(*bytes.first_chunk()?).into(),
+        })
     };
-    match member {
-        ElementValue::Masquerade(from, to)
-        | ElementValue::NoMasquerade(from, to)
-        | ElementValue::CrossNetwork(from, to) => ranges(from, to),
-        ElementValue::EncryptedRange(range) | ElementValue::ServiceRange(range) => ranges(range, range),
-        ElementValue::Internal(address, range) => ranges(&Cidr::host(*address), range),
-        ElementValue::ExtraSource(link, mac, range) => {
-            let last = encode_key(&ElementValue::Source(link.clone(), *mac, range.last()));
-            key(&encode_key(member)).nested(NFTA_SET_ELEM_KEY_END, value(&last))
-        }
-        ElementValue::Receiver(_, _, tag) => {
-            key(&encode_key(member)).nested(NFTA_SET_ELEM_DATA, value(&tag.octets()))
-        }
-        ElementValue::HostPort { to, .. } => key(&encode_key(member))
-            .nested(NFTA_SET_ELEM_DATA, value(&[octets(to.ip()), padded_port(to.port())].concat())),
-        _ => key(&encode_key(member)),
+    types.iter().map(decode).collect()
+}
+
+/// Decodes an element of the ruleset. Attributes that Tartan does not write, such as a user's comment, are ignored.
+pub(super) fn decode(table: TableId, set: &'static Set, bytes: &[u8]) -> Option<Element> {
+    let value = |kind| wire::find(wire::find(bytes, kind)?, NFTA_DATA_VALUE);
+    let key = value(NFTA_SET_ELEM_KEY)?;
+    let mut values =
+        decode_values(set.key, key, if set.is_interval { value(NFTA_SET_ELEM_KEY_END)? } else { key })?;
+    if let Data::Values(types) = set.data {
+        values.extend(decode_values(types, value(NFTA_SET_ELEM_DATA)?, value(NFTA_SET_ELEM_DATA)?)?);
     }
+    Some(Element { table, set, values: values.into() })
 }
 
 /// Returns the set name and the encoded elements of a message.
@@ -72,73 +187,18 @@ pub(super) fn parse_list(body: &[u8]) -> Option<(&str, impl Iterator<Item = &[u8
     Some((set, wire::attributes(list).map(|(_, element)| element)))
 }
 
-/// Decodes an element of one of Tartan's sets. The set's name determines the format.
-pub(super) fn decode_value(set: &str, element: &[u8]) -> Option<ElementValue> {
-    let key = wire::find(wire::find(element, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?;
-    let link = || if_name(key.get(..16)?);
-    let mac = || Some(Mac::from_bytes(*key.get(16..)?.first_chunk()?));
-    let tag = || {
-        Some(Ipv4Addr::from(
-            *wire::find(wire::find(element, NFTA_SET_ELEM_DATA)?, NFTA_DATA_VALUE)?.first_chunk::<4>()?,
-        ))
-    };
-    Some(match set {
-        "receivers_ipv4" => ElementValue::Receiver(link()?, Family::Ipv4, tag()?),
-        "receivers_ipv6" => ElementValue::Receiver(link()?, Family::Ipv6, tag()?),
-        "macs" => ElementValue::Mac(link()?, mac()?),
-        "sources_ipv4" | "sources_ipv6" => ElementValue::Source(link()?, mac()?, address(key.get(24..)?)?),
-        "extra_ipv4" | "extra_ipv6" => {
-            let last = wire::find(wire::find(element, NFTA_SET_ELEM_KEY_END)?, NFTA_DATA_VALUE)?;
-            let range = Cidr::between(address(key.get(24..)?)?, address(last.get(24..)?)?)?;
-            ElementValue::ExtraSource(link()?, mac()?, range)
-        }
-        "nodes_ipv4" | "nodes_ipv6" => ElementValue::Node(address(key)?),
-        "local_ipv4" | "local_ipv6" => ElementValue::LocalPod(address(key)?),
-        "tunnels" => ElementValue::Tunnel(protocol(key)?, port(key.get(4..)?)?),
-        "control" => ElementValue::Control(protocol(key)?, port(key.get(4..)?)?),
-        "vnis" => ElementValue::Vxlan(port(key)?, vni(key.get(4..)?)?),
-        "encrypted_vnis" => ElementValue::EncryptedVxlan(port(key)?, vni(key.get(4..)?)?),
-        "ports" => ElementValue::Port(link()?),
-        "host_ports_ipv4" => return host_port(element, 4),
-        "host_ports_ipv6" => return host_port(element, 16),
-        "any_host_ports_ipv4" | "any_host_ports_ipv6" => return host_port(element, 0),
-        "itself_ipv4" | "itself_ipv6" => ElementValue::Itself(address(key.get(..key.len() / 2)?)?),
-        _ => {
-            return pair(set, key, wire::find(wire::find(element, NFTA_SET_ELEM_KEY_END)?, NFTA_DATA_VALUE)?);
-        }
-    })
-}
-
-/// Decodes a host port mapping. Its key starts with a host address of `length` bytes, where 0 means any address.
-fn host_port(element: &[u8], length: usize) -> Option<ElementValue> {
-    let value = |kind| wire::find(wire::find(element, kind)?, NFTA_DATA_VALUE);
-    let (of, key) = value(NFTA_SET_ELEM_KEY)?.split_at_checked(length)?;
-    let (to, to_port) = value(NFTA_SET_ELEM_DATA)?.split_last_chunk::<4>()?;
-    Some(ElementValue::HostPort {
-        protocol: protocol(key)?,
-        address: if of.is_empty() { None } else { Some(address(of)?) },
-        port: port(key.get(4..)?)?,
-        to: SocketAddr::new(address(to)?, port(to_port)?),
-    })
-}
-
-/// Decodes a pair of address ranges from an element's start key and end key.
-fn pair(set: &str, first: &[u8], last: &[u8]) -> Option<ElementValue> {
-    let range = |half: fn(&[u8]) -> Option<&[u8]>| {
-        let (first, last) = (address(half(first)?)?, address(half(last)?)?);
-        Cidr::between(first, last)
-    };
-    let from = range(|key| key.get(..key.len() / 2))?;
-    let to = range(|key| key.get(key.len() / 2..))?;
-    Some(match set {
-        "masquerade_ipv4" | "masquerade_ipv6" => ElementValue::Masquerade(from, to),
-        "kept_ipv4" | "kept_ipv6" => ElementValue::NoMasquerade(from, to),
-        "across_ipv4" | "across_ipv6" => ElementValue::CrossNetwork(from, to),
-        "internal_ipv4" | "internal_ipv6" if from.size() == 1 => ElementValue::Internal(from.first(), to),
-        "services_ipv4" | "services_ipv6" if from == to => ElementValue::ServiceRange(from),
-        "pods_ipv4" | "pods_ipv6" if from == to => ElementValue::EncryptedRange(from),
-        _ => return None,
-    })
+/// Reads all elements of a set from the kernel, and parses each with `read`.
+pub(super) fn dump<T>(
+    nft: &mut Nftables,
+    table: TableId,
+    set: &Set,
+    read: impl Fn(&[u8]) -> Option<T>,
+) -> Result<Vec<T>, KernelError> {
+    let request = in_table(table.name).text(NFTA_SET_ELEM_LIST_SET, &set.name);
+    let lists = nft.dump(NFT_MSG_GETSETELEM, table.family, &request, |body| {
+        Some(Vec::from_iter(parse_list(body)?.1.filter_map(&read)))
+    })?;
+    Ok(lists.into_iter().flatten().collect())
 }
 
 /// Decodes an element of a counter set into the interface name, the packet count and the byte count.
@@ -146,151 +206,42 @@ pub(super) fn decode_counter(element: &[u8]) -> Option<(IfName, u64, u64)> {
     let key = wire::find(wire::find(element, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?;
     let counter = wire::find(wire::find(element, NFTA_SET_ELEM_EXPR)?, NFTA_EXPR_DATA)?;
     let number = |kind| wire::find(counter, kind).and_then(wire::be_u64);
-    Some((if_name(key)?, number(NFTA_COUNTER_PACKETS)?, number(NFTA_COUNTER_BYTES)?))
-}
-
-fn encode_key(member: &ElementValue) -> Vec<u8> {
-    match member {
-        ElementValue::Mac(link, mac) => [padded(link.as_str(), 16), padded_mac(*mac)].concat(),
-        ElementValue::Source(link, mac, address) => {
-            [padded(link.as_str(), 16), padded_mac(*mac), octets(*address)].concat()
-        }
-        ElementValue::Node(address) | ElementValue::LocalPod(address) => octets(*address),
-        ElementValue::Tunnel(protocol, port) | ElementValue::Control(protocol, port) => {
-            [padded_protocol(*protocol), padded_port(*port)].concat()
-        }
-        ElementValue::HostPort { protocol, address, port, .. } => {
-            let address = address.map(octets).unwrap_or_default();
-            [address, padded_protocol(*protocol), padded_port(*port)].concat()
-        }
-        ElementValue::Itself(address) => octets(*address).repeat(2),
-        ElementValue::Vxlan(port, vni) | ElementValue::EncryptedVxlan(port, vni) => {
-            let [_, vni @ ..] = u32::from(*vni).to_be_bytes();
-            [&port.to_be_bytes()[..], &[0; 2], &vni, &[0]].concat()
-        }
-        ElementValue::Port(link) => [padded(link.as_str(), 16), padded(link.as_str(), 16)].concat(),
-        ElementValue::Receiver(link, ..) => padded(link.as_str(), 16),
-        ElementValue::EncryptedRange(range) | ElementValue::ServiceRange(range) => {
-            octets(range.first()).repeat(2)
-        }
-        // This is only the start key. `encode_element` adds the end key of a range.
-        ElementValue::ExtraSource(link, mac, range) => {
-            encode_key(&ElementValue::Source(link.clone(), *mac, range.first()))
-        }
-        ElementValue::Internal(address, range) => [octets(*address), octets(range.first())].concat(),
-        ElementValue::Masquerade(from, to)
-        | ElementValue::NoMasquerade(from, to)
-        | ElementValue::CrossNetwork(from, to) => [octets(from.first()), octets(to.first())].concat(),
-    }
-}
-
-fn padded_protocol(protocol: Protocol) -> Vec<u8> {
-    vec![protocol.number(), 0, 0, 0]
-}
-
-fn padded_port(port: u16) -> Vec<u8> {
-    [port.to_be_bytes(), [0; 2]].concat()
-}
-
-fn padded_mac(mac: Mac) -> Vec<u8> {
-    [&mac.bytes()[..], &[0; 2]].concat()
-}
-
-fn padded(text: &str, length: usize) -> Vec<u8> {
-    let mut bytes = text.as_bytes().to_vec();
-    bytes.resize(length, 0);
-    bytes
-}
-
-fn if_name(bytes: &[u8]) -> Option<IfName> {
-    wire::text(bytes)?.parse().ok()
-}
-
-fn protocol(key: &[u8]) -> Option<Protocol> {
-    let number = key.first()?;
-    Protocol::ALL.into_iter().find(|protocol| protocol.number() == *number)
-}
-
-fn port(bytes: &[u8]) -> Option<u16> {
-    bytes.first_chunk().map(|port| u16::from_be_bytes(*port))
-}
-
-fn vni(bytes: &[u8]) -> Option<Vni> {
-    let [a, b, c] = *bytes.first_chunk()?;
-    Vni::try_from(u32::from_be_bytes([0, a, b, c])).ok()
-}
-
-/// Returns the attributes of a request to dump a set's elements.
-pub(super) fn dump_request(set: &str) -> Attributes {
-    Attributes::default().text(NFTA_SET_ELEM_LIST_TABLE, TABLE).text(NFTA_SET_ELEM_LIST_SET, set)
-}
-
-/// Returns true if a message refers to a `tartan` table. The table name is attribute 1 for every type of object.
-pub(super) fn is_ours(body: &[u8]) -> bool {
-    wire::find(body, NFTA_TABLE_NAME).and_then(wire::text) == Some(TABLE)
-}
-
-/// Decodes an element of the given table and set.
-pub(super) fn element(table: TableFamily, set: &str, bytes: &[u8]) -> Option<Element> {
-    Some(Element { table, value: decode_value(set, bytes)? })
+    Some((wire::text(key)?.parse().ok()?, number(NFTA_COUNTER_PACKETS)?, number(NFTA_COUNTER_BYTES)?))
 }
 
 #[cfg(test)]
 mod tests {
+    use tartan_dataplane::Ruleset;
+    use tartan_model::Family::{Ipv4, Ipv6};
+
     use super::*;
+
+    fn sample(kind: KeyType) -> Value {
+        match kind {
+            KeyType::IfName => Value::IfName("tt0123456789ab".parse().unwrap()),
+            KeyType::Mac => Mac::from_bytes([2, 1, 2, 3, 4, 5]).into(),
+            KeyType::Address(Ipv4) => Value::Address("10.1.2.3".parse().unwrap()),
+            KeyType::Address(Ipv6) => Value::Address("fd00::1".parse().unwrap()),
+            KeyType::Prefix(Ipv4) => Value::Prefix("0.0.0.0/0".parse().unwrap()),
+            KeyType::Prefix(Ipv6) => Value::Prefix("fe80::/10".parse().unwrap()),
+            KeyType::Protocol => Protocol::Sctp.into(),
+            KeyType::Port => Value::Port(8472),
+            KeyType::Vni => Value::Vni(16_777_215.try_into().unwrap()),
+            KeyType::Mark => Value::Mark(0x0102_0304),
+        }
+    }
 
     #[test]
     fn elements_round_trip() {
-        let mac = Mac::from_bytes([2, 1, 2, 3, 4, 5]);
-        let source = |address: &str| {
-            ElementValue::Source("tt0123456789ab".parse().unwrap(), mac, address.parse().unwrap())
-        };
-        let host_port = |address: Option<&str>, to: &str| ElementValue::HostPort {
-            protocol: Protocol::Sctp,
-            address: address.map(|address| address.parse().unwrap()),
-            port: 8080,
-            to: to.parse().unwrap(),
-        };
-        let members = [
-            ElementValue::Mac("tt0123456789ab".parse().unwrap(), mac),
-            source("10.1.2.3"),
-            source("fd00::1"),
-            ElementValue::Node("192.0.2.1".parse().unwrap()),
-            ElementValue::Node("2001:db8::1".parse().unwrap()),
-            ElementValue::Tunnel(Protocol::Udp, 8472),
-            ElementValue::Control(Protocol::Tcp, 8474),
-            ElementValue::Vxlan(8472, 16_777_215.try_into().unwrap()),
-            ElementValue::EncryptedVxlan(8472, 77.try_into().unwrap()),
-            ElementValue::Port("tt0123456789ab".parse().unwrap()),
-            ElementValue::Masquerade("10.1.0.0/16".parse().unwrap(), "0.0.0.0/0".parse().unwrap()),
-            ElementValue::NoMasquerade("fd00:1::/48".parse().unwrap(), "fe80::/10".parse().unwrap()),
-            ElementValue::Internal("10.1.2.3".parse().unwrap(), "10.1.0.0/16".parse().unwrap()),
-            ElementValue::ExtraSource(
-                "tt0".parse().unwrap(),
-                "02:00:00:00:00:01".parse().unwrap(),
-                "fd00:8::/64".parse().unwrap(),
-            ),
-            ElementValue::CrossNetwork("10.1.0.0/16".parse().unwrap(), "10.2.3.4/32".parse().unwrap()),
-            host_port(None, "10.1.2.3:80"),
-            host_port(Some("192.0.2.1"), "10.1.2.3:80"),
-            host_port(None, "[fd00::1]:80"),
-            host_port(Some("2001:db8::1"), "[fd00::1]:80"),
-            ElementValue::Itself("10.1.2.3".parse().unwrap()),
-            ElementValue::Itself("fd00::1".parse().unwrap()),
-            ElementValue::LocalPod("10.1.2.3".parse().unwrap()),
-            ElementValue::LocalPod("fd00::1".parse().unwrap()),
-            ElementValue::EncryptedRange("10.1.0.0/16".parse().unwrap()),
-            ElementValue::EncryptedRange("fd00:1::/48".parse().unwrap()),
-            ElementValue::ServiceRange("198.51.100.0/24".parse().unwrap()),
-            ElementValue::Receiver("tt0123456789ab".parse().unwrap(), Family::Ipv6, [232, 1, 2, 3].into()),
-        ];
-        for member in members {
-            let element = encode_element(&member);
-            assert_eq!(decode_value(member.set(), element.as_bytes()), Some(member.clone()), "{member:?}");
-            // A truncated element must decode to the original value or not at all.
-            for end in 0..element.as_bytes().len() {
-                let part = element.as_bytes().get(..end).unwrap();
-                assert!(decode_value(member.set(), part).is_none_or(|found| found == member));
+        for table in Ruleset::default().tables(false, None) {
+            for set in table.sets {
+                let element = Element { table: table.id, set, values: set.types().map(sample).collect() };
+                let encoded = RawElement::from(&element).encode(true);
+                assert_eq!(decode(table.id, set, encoded.as_bytes()).as_ref(), Some(&element));
+                // A truncated element must decode to the original value or not at all.
+                for part in (0..encoded.len()).map(|end| &encoded.as_bytes()[..end]) {
+                    assert!(decode(table.id, set, part).is_none_or(|found| found == element), "{element}");
+                }
             }
         }
     }

@@ -5,7 +5,8 @@
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE};
 use tartan_dataplane::nftables::{
-    BaseKind, Chain, Field, Holds, Hook, KeyType, Rule, Set, Statement, Table, TableFamily,
+    BaseKind, Chain, CtDirection, CtState, Data, Field, Hook, KeyType, Rule, Set, Statement, Table,
+    TableFamily, TableId, Verdict,
 };
 use tartan_model::Family;
 
@@ -15,48 +16,78 @@ use crate::wire::{Attributes, octets};
 
 /// How long an element of a counter set is kept after the last packet that matched it: one day.
 const COUNTER_TIMEOUT_MS: u64 = 24 * 60 * 60 * 1000;
-/// Maximum number of elements that packets can add to a counter set. The kernel allocates space for all of them when it
-/// creates the set, and scans that whole space on every dump.
-const MAX_COUNTERS: u32 = 8_191;
 
 impl Batch {
     /// Creates a table, or changes the flags of an existing one.
-    pub fn add_table(&mut self, family: TableFamily, name: &str, flags: u32) -> usize {
-        let attributes = Attributes::default().text(NFTA_TABLE_NAME, name).number(NFTA_TABLE_FLAGS, flags);
-        self.push(NFT_MSG_NEWTABLE, family, NLM_F_CREATE, attributes)
+    pub fn add_table(&mut self, family: TableFamily, name: &str, flags: u32) {
+        self.push(NFT_MSG_NEWTABLE, family, NLM_F_CREATE, in_table(name).number(NFTA_TABLE_FLAGS, flags));
     }
 
     /// Deletes a table and everything in it. The table must exist.
-    pub fn delete_table(&mut self, family: TableFamily, name: &str) -> usize {
-        self.push(NFT_MSG_DELTABLE, family, 0, Attributes::default().text(NFTA_TABLE_NAME, name))
-    }
-
-    /// Deletes all rules in a table.
-    pub fn clear_table(&mut self, table: &Table) {
-        self.push(NFT_MSG_DELRULE, table.family, 0, Attributes::default().text(NFTA_RULE_TABLE, &table.name));
-    }
-
-    /// Deletes a chain. The chain must exist, and no rule may jump to it.
-    pub fn delete_chain(&mut self, table: &Table, chain: &str) {
-        let attributes =
-            Attributes::default().text(NFTA_CHAIN_TABLE, &table.name).text(NFTA_CHAIN_NAME, chain);
-        self.push(NFT_MSG_DELCHAIN, table.family, 0, attributes);
+    pub fn delete_table(&mut self, family: TableFamily, name: &str) {
+        self.push(NFT_MSG_DELTABLE, family, 0, in_table(name));
     }
 
     /// Creates a table's sets, chains and rules, replacing any existing rules.
-    pub fn fill_table(&mut self, table: &Table) {
-        self.clear_table(table);
-        for set in &table.sets {
-            self.push(NFT_MSG_NEWSET, table.family, NLM_F_CREATE, encode_set(&table.name, set));
-        }
-        for chain in &table.chains {
-            self.push(NFT_MSG_NEWCHAIN, table.family, NLM_F_CREATE, encode_chain(table, chain));
-            for rule in &chain.rules {
-                let attributes = encode_rule(&table.name, &chain.name, rule);
-                self.push(NFT_MSG_NEWRULE, table.family, NLM_F_CREATE | NLM_F_APPEND, attributes);
-            }
+    pub fn fill_table(&mut self, Table { id, sets, chains }: &Table) {
+        self.clear_table(*id);
+        sets.iter().for_each(|set| self.add_set(*id, set));
+        for chain in chains {
+            self.push(NFT_MSG_NEWCHAIN, id.family, NLM_F_CREATE, encode_chain(*id, chain));
+            self.add_rules(*id, chain);
         }
     }
+
+    /// Deletes all rules in a table.
+    pub(super) fn clear_table(&mut self, table: TableId) {
+        self.push(NFT_MSG_DELRULE, table.family, 0, in_table(table.name));
+    }
+
+    pub(super) fn add_set(&mut self, table: TableId, set: &Set) {
+        self.push(NFT_MSG_NEWSET, table.family, NLM_F_CREATE, encode_set(table, set));
+    }
+
+    pub(super) fn empty_set(&mut self, table: TableId, set: &Set) {
+        self.push(
+            NFT_MSG_DELSETELEM,
+            table.family,
+            0,
+            in_table(table.name).text(NFTA_SET_ELEM_LIST_SET, &set.name),
+        );
+    }
+
+    pub(super) fn delete_set(&mut self, table: TableId, set: &Set) {
+        self.push(NFT_MSG_DELSET, table.family, 0, in_table(table.name).text(NFTA_SET_NAME, &set.name));
+    }
+
+    /// Creates or rewrites chains. All chains are created before any rule, so that they can jump to each other.
+    pub(super) fn put_chains(&mut self, table: TableId, chains: &[Chain]) {
+        chains.iter().for_each(|chain| self.empty_chain(table, chain));
+        chains.iter().for_each(|chain| self.add_rules(table, chain));
+    }
+
+    /// Creates a chain if it does not exist, and deletes all its rules.
+    pub(super) fn empty_chain(&mut self, table: TableId, chain: &Chain) {
+        self.push(NFT_MSG_NEWCHAIN, table.family, NLM_F_CREATE, encode_chain(table, chain));
+        self.push(NFT_MSG_DELRULE, table.family, 0, in_table(table.name).text(NFTA_RULE_CHAIN, &chain.name));
+    }
+
+    /// Deletes a chain and its rules. No other rule may jump to it.
+    pub(super) fn delete_chain(&mut self, table: TableId, chain: &str) {
+        self.push(NFT_MSG_DELCHAIN, table.family, 0, in_table(table.name).text(NFTA_CHAIN_NAME, chain));
+    }
+
+    fn add_rules(&mut self, table: TableId, chain: &Chain) {
+        for rule in &chain.rules {
+            let attributes = encode_rule(in_table(table.name).text(NFTA_RULE_CHAIN, &chain.name), rule);
+            self.push(NFT_MSG_NEWRULE, table.family, NLM_F_CREATE | NLM_F_APPEND, attributes);
+        }
+    }
+}
+
+/// Returns the attribute that names a table. It is attribute 1 in every type of message.
+pub(super) fn in_table(name: &str) -> Attributes {
+    Attributes::default().text(NFTA_TABLE_NAME, name)
 }
 
 /// The `NFTA_SET_USERDATA` that `nft` writes for a set of `typeof udp dport . @th,96,24`. Without it, `nft` cannot list
@@ -65,51 +96,52 @@ const PORT_AND_VNI_USERDATA: [u8; 78] = *b"\x00\x04\x00\x00\x00\x00\x03\x46\x00\
 \x07\x00\x00\x00\x01\x0c\x00\x04\x06\x00\x00\x00\x01\x04\x02\x00\x00\x00\x01\x26\x00\x04\x07\x00\x00\x00\x01\x1e\x00\x04\
 \x00\x00\x00\x00\x01\x04\x00\x00\x00\x00\x02\x04\x03\x00\x00\x00\x03\x04\x60\x00\x00\x00\x04\x04\x18\x00\x00\x00";
 
-fn encode_set(table: &str, set: &Set) -> Attributes {
-    let flags = match set.holds {
-        Holds::Keys => 0,
-        Holds::Ranges => NFT_SET_INTERVAL | NFT_SET_CONCAT,
-        Holds::Counters => NFT_SET_TIMEOUT | NFT_SET_EVAL,
-        Holds::Values(_) => NFT_SET_MAP,
+pub(super) fn encode_set(table: TableId, set: &Set) -> Attributes {
+    let is_concat = set.is_interval && set.key.len() > 1;
+    let flags = match set.data {
+        Data::None => 0,
+        Data::Counter => NFT_SET_TIMEOUT | NFT_SET_EVAL,
+        Data::Verdict | Data::Values(_) => NFT_SET_MAP,
     };
-    let (kind, length) = type_of(&set.key);
-    let attributes = Attributes::default()
-        .text(NFTA_SET_TABLE, table)
-        .text(NFTA_SET_NAME, set.name)
+    let flags = flags
+        | if set.is_interval { NFT_SET_INTERVAL } else { 0 }
+        | if is_concat { NFT_SET_CONCAT } else { 0 };
+    let (kind, length) = type_of(set.key);
+    let mut all = in_table(table.name)
+        .text(NFTA_SET_NAME, &set.name)
         .number(NFTA_SET_FLAGS, flags)
         .number(NFTA_SET_KEY_TYPE, kind)
-        .number(NFTA_SET_KEY_LEN, length)
-        // The kernel requires an ID. Rules refer to sets by name, so every set can use the same one.
-        .number(NFTA_SET_ID, 1);
-    if set.key == [KeyType::Port, KeyType::Vni] {
-        return attributes.bytes(NFTA_SET_USERDATA, &PORT_AND_VNI_USERDATA);
+        .number(NFTA_SET_KEY_LEN, length);
+    // These are the hints from which the kernel chooses the set's implementation.
+    let mut hints = set
+        .size
+        .into_iter()
+        .fold(Attributes::default(), |hints, size| hints.number(NFTA_SET_DESC_SIZE, size));
+    if is_concat {
+        hints = hints.nested(NFTA_SET_DESC_CONCAT, field_lengths(set.key));
     }
-    match set.holds {
-        Holds::Keys => attributes,
-        Holds::Ranges => attributes.nested(
-            NFTA_SET_DESC,
-            Attributes::default().nested(NFTA_SET_DESC_CONCAT, field_lengths(&set.key)),
+    all = match set.data {
+        Data::Verdict => all.number(NFTA_SET_DATA_TYPE, NFT_DATA_VERDICT),
+        Data::Values(value) => {
+            all.number(NFTA_SET_DATA_TYPE, type_of(value).0).number(NFTA_SET_DATA_LEN, type_of(value).1)
+        }
+        Data::None | Data::Counter => all,
+    };
+    if hints.len() > 0 {
+        all = all.nested(NFTA_SET_DESC, hints);
+    }
+    all = match (set.key, set.data) {
+        (_, Data::Counter) => all.bytes(NFTA_SET_TIMEOUT, &COUNTER_TIMEOUT_MS.to_be_bytes()),
+        ([KeyType::Port, KeyType::Vni], _) => all.bytes(NFTA_SET_USERDATA, &PORT_AND_VNI_USERDATA),
+        // `nft` needs to know that these keys are in host byte order.
+        ([KeyType::IfName | KeyType::Mark], _) => all.bytes(
+            NFTA_SET_USERDATA,
+            &[&[NFTNL_UDATA_SET_KEYBYTEORDER, 4][..], &BYTEORDER_HOST_ENDIAN.to_ne_bytes()].concat(),
         ),
-        Holds::Counters => {
-            let size = Attributes::default().number(NFTA_SET_DESC_SIZE, MAX_COUNTERS);
-            attributes.nested(NFTA_SET_DESC, size).bytes(NFTA_SET_TIMEOUT, &COUNTER_TIMEOUT_MS.to_be_bytes())
-        }
-        Holds::Values(value) => {
-            let (kind, length) = type_of(value);
-            let attributes = attributes.number(NFTA_SET_DATA_TYPE, kind).number(NFTA_SET_DATA_LEN, length);
-            if set.key == [KeyType::IfName] {
-                attributes.bytes(NFTA_SET_USERDATA, &host_order_userdata())
-            } else {
-                attributes
-            }
-        }
-    }
-}
-
-/// Returns set user data that tells `nft` that the keys are in host byte order, as marks and interface names are.
-pub(super) fn host_order_userdata() -> [u8; 6] {
-    let [a, b, c, d] = BYTEORDER_HOST_ENDIAN.to_ne_bytes();
-    [NFTNL_UDATA_SET_KEYBYTEORDER, 4, a, b, c, d]
+        _ => all,
+    };
+    // The kernel requires an ID. Rules refer to sets by name, so every set can use the same one.
+    all.number(NFTA_SET_ID, 1)
 }
 
 /// Returns the `nft` data type and the length in bytes of a key or value. In a concatenation, each field is padded to
@@ -135,8 +167,9 @@ fn field_lengths(key: &[KeyType]) -> Attributes {
 const fn nft_type(part: KeyType) -> u32 {
     match part {
         KeyType::Vni => TYPE_INTEGER,
-        KeyType::Ipv4 => TYPE_IPADDR,
-        KeyType::Ipv6 => TYPE_IP6ADDR,
+        KeyType::Address(Family::Ipv4) | KeyType::Prefix(Family::Ipv4) => TYPE_IPADDR,
+        KeyType::Address(Family::Ipv6) | KeyType::Prefix(Family::Ipv6) => TYPE_IP6ADDR,
+        KeyType::Mark => TYPE_MARK,
         KeyType::Mac => TYPE_ETHERADDR,
         KeyType::Protocol => TYPE_INET_PROTOCOL,
         KeyType::Port => TYPE_INET_SERVICE,
@@ -147,8 +180,9 @@ const fn nft_type(part: KeyType) -> u32 {
 /// Returns the length of a key field in bytes.
 pub(super) const fn length(part: KeyType) -> usize {
     match part {
-        KeyType::IfName | KeyType::Ipv6 => 16,
-        KeyType::Ipv4 => 4,
+        KeyType::IfName => 16,
+        KeyType::Address(family) | KeyType::Prefix(family) => family.bits() as usize / 8,
+        KeyType::Mark => 4,
         KeyType::Mac => 6,
         KeyType::Protocol => 1,
         KeyType::Port => 2,
@@ -156,9 +190,8 @@ pub(super) const fn length(part: KeyType) -> usize {
     }
 }
 
-fn encode_chain(table: &Table, chain: &Chain) -> Attributes {
-    let attributes =
-        Attributes::default().text(NFTA_CHAIN_TABLE, &table.name).text(NFTA_CHAIN_NAME, &chain.name);
+pub(super) fn encode_chain(table: TableId, chain: &Chain) -> Attributes {
+    let attributes = in_table(table.name).text(NFTA_CHAIN_NAME, &chain.name);
     let Some(base) = chain.base else { return attributes };
     let number = match (table.family, base.hook) {
         (TableFamily::Arp, _) => NF_ARP_IN,
@@ -181,21 +214,56 @@ fn encode_chain(table: &Table, chain: &Chain) -> Attributes {
         .text(NFTA_CHAIN_TYPE, kind)
 }
 
-fn encode_rule(table: &str, chain: &str, rule: &Rule) -> Attributes {
-    let expressions = rule
+/// Appends a rule's expressions and comment to `attributes`, which name its table and chain.
+pub(super) fn encode_rule(attributes: Attributes, rule: &Rule) -> Attributes {
+    let list = rule
         .iter()
         .flat_map(expressions)
         .fold(Attributes::default(), |all, one| all.nested(NFTA_LIST_ELEM, one));
-    Attributes::default()
-        .text(NFTA_RULE_TABLE, table)
-        .text(NFTA_RULE_CHAIN, chain)
-        .nested(NFTA_RULE_EXPRESSIONS, expressions)
+    rule.iter().fold(attributes.nested(NFTA_RULE_EXPRESSIONS, list), |all, statement| match statement {
+        Statement::Comment(text) if !text.is_empty() => all.bytes(NFTA_RULE_USERDATA, &encode_comment(text)),
+        _ => all,
+    })
 }
 
-pub(super) fn expressions(statement: &Statement) -> Vec<Attributes> {
+/// Encodes a comment as `nft` does: a type byte, a length byte and NUL-terminated text. Rules and set elements use the
+/// same type (`NFTNL_UDATA_RULE_COMMENT`, `NFTNL_UDATA_SET_ELEM_COMMENT`).
+pub(super) fn encode_comment(comment: &str) -> Vec<u8> {
+    // The length must fit in one byte. The comments of rows are always shorter than this.
+    let text = comment.as_bytes().get(..250).unwrap_or(comment.as_bytes());
+    [&[NFTNL_UDATA_RULE_COMMENT, u8::try_from(text.len() + 1).unwrap_or(u8::MAX)], text, &[0]].concat()
+}
+
+fn expressions(statement: &Statement) -> Vec<Attributes> {
+    let has_any = |load, bits| vec![load, bitwise(bits, 0), compare(NFT_CMP_NEQ, &[0; 4])];
     match statement {
         Statement::Is(field, value) => vec![load(*field, 0), compare(NFT_CMP_EQ, value)],
         Statement::Not(field, value) => vec![load(*field, 0), compare(NFT_CMP_NEQ, value)],
+        Statement::Between(field, first, last) => {
+            vec![load(*field, 0), compare(NFT_CMP_GTE, &[*first]), compare(NFT_CMP_LTE, &[*last])]
+        }
+        Statement::Limit(rate) => vec![limit(*rate)],
+        Statement::Log(group, prefix) => {
+            let data = Attributes::default().bytes(NFTA_LOG_GROUP, &group.to_be_bytes());
+            vec![expression("log", data.text(NFTA_LOG_PREFIX, prefix))]
+        }
+        Statement::Counter => vec![counter()],
+        Statement::InState(states) => has_any(
+            load_ct(NFT_CT_STATE, None, 0),
+            states.iter().fold(0, |bits, state| bits | state_bit(*state)),
+        ),
+        Statement::InDirection(direction) => {
+            vec![load_ct(NFT_CT_DIRECTION, None, 0), compare(NFT_CMP_EQ, &[ct_direction(*direction)])]
+        }
+        Statement::IsDnat => has_any(load_ct(NFT_CT_STATUS, None, 0), IPS_DST_NAT),
+        Statement::MarkConnection { mask, value } => {
+            let set =
+                Attributes::default().number(NFTA_CT_KEY, NFT_CT_MARK).number(NFTA_CT_SREG, NFT_REG32_00);
+            vec![load_ct(NFT_CT_MARK, None, 0), bitwise(!mask, *value), expression("ct", set)]
+        }
+        Statement::Dispatch(map, fields) => lookup_fields(map, fields, |lookup| {
+            lookup.number(NFTA_LOOKUP_DREG, NFT_REG_VERDICT).number(NFTA_LOOKUP_FLAGS, 0)
+        }),
         Statement::LongerThan(length) => compare_number(packet_length(), NFT_CMP_GT, *length),
         Statement::Percent(percent) => compare_number(random_below(100), NFT_CMP_LT, u32::from(*percent)),
         Statement::In(set, fields) => {
@@ -205,9 +273,7 @@ pub(super) fn expressions(statement: &Statement) -> Vec<Attributes> {
             lookup_fields(set, fields, |lookup| lookup.number(NFTA_LOOKUP_FLAGS, NFT_LOOKUP_F_INV))
         }
         Statement::Count(set, field) => vec![load(*field, 0), count(set)],
-        Statement::Marked(bits) => {
-            vec![packet_mark(NFTA_META_DREG), bitwise(*bits, 0), compare(NFT_CMP_NEQ, &[0; 4])]
-        }
+        Statement::Marked(bits) => has_any(packet_mark(NFTA_META_DREG), *bits),
         Statement::Unmarked(bits) => {
             vec![packet_mark(NFTA_META_DREG), bitwise(*bits, 0), compare(NFT_CMP_EQ, &[0; 4])]
         }
@@ -217,7 +283,6 @@ pub(super) fn expressions(statement: &Statement) -> Vec<Attributes> {
         ]
         .concat(),
         Statement::ClearPriority => vec![immediate(NFT_REG32_00, &[0; 4]), set_priority()],
-        Statement::IsNew => is_new(),
         Statement::Mark(bits) => {
             vec![packet_mark(NFTA_META_DREG), bitwise(!*bits, *bits), packet_mark(NFTA_META_SREG)]
         }
@@ -227,7 +292,12 @@ pub(super) fn expressions(statement: &Statement) -> Vec<Attributes> {
         Statement::Notrack => vec![Attributes::default().text(NFTA_EXPR_NAME, "notrack")],
         Statement::Masquerade(ports) => masquerade(*ports),
         Statement::MasqueradeKeepingPort => vec![expression("masq", Attributes::default())],
-        Statement::ToThisHost => vec![destination_type(), compare(NFT_CMP_EQ, &RTN_LOCAL.to_ne_bytes())],
+        Statement::ToThisHost => {
+            vec![address_type(NFTA_FIB_F_DADDR), compare(NFT_CMP_EQ, &RTN_LOCAL.to_ne_bytes())]
+        }
+        Statement::FromOtherHost => {
+            vec![address_type(NFTA_FIB_F_SADDR), compare(NFT_CMP_NEQ, &RTN_LOCAL.to_ne_bytes())]
+        }
         Statement::Redirect(family, map, fields) => dnat(*family, map, fields),
         Statement::RedirectTo(address) => {
             vec![
@@ -236,10 +306,8 @@ pub(super) fn expressions(statement: &Statement) -> Vec<Attributes> {
             ]
         }
         Statement::SetPort(field, port) => set_port(*field, *port),
-        Statement::Jump(chain) => vec![verdict(NFT_JUMP, Some(chain))],
-        Statement::Goto(chain) => vec![verdict(NFT_GOTO, Some(chain))],
-        Statement::Accept => vec![verdict(NF_ACCEPT, None)],
-        Statement::Drop => vec![verdict(NF_DROP, None)],
+        Statement::Verdict(it) => vec![verdict(it)],
+        Statement::Comment(_) => Vec::new(),
     }
 }
 
@@ -247,7 +315,7 @@ pub(super) fn expression(name: &str, data: Attributes) -> Attributes {
     Attributes::default().text(NFTA_EXPR_NAME, name).nested(NFTA_EXPR_DATA, data)
 }
 
-pub(super) fn compare(op: u32, value: &[u8]) -> Attributes {
+fn compare(op: u32, value: &[u8]) -> Attributes {
     let value = Attributes::default().bytes(NFTA_DATA_VALUE, value);
     expression(
         "cmp",
@@ -274,17 +342,41 @@ fn set_priority() -> Attributes {
     )
 }
 
-/// Matches packets whose conntrack state is `new`.
-fn is_new() -> Vec<Attributes> {
-    let load = expression(
+fn load_ct(key: u32, direction: Option<CtDirection>, register: u32) -> Attributes {
+    let data = Attributes::default().number(NFTA_CT_DREG, NFT_REG32_00 + register).number(NFTA_CT_KEY, key);
+    expression(
         "ct",
-        Attributes::default().number(NFTA_CT_DREG, NFT_REG32_00).number(NFTA_CT_KEY, NFT_CT_STATE),
-    );
-    vec![load, bitwise(ct_state_bit(IP_CT_NEW), 0), compare(NFT_CMP_NEQ, &[0; 4])]
+        direction.into_iter().fold(data, |data, it| data.bytes(NFTA_CT_DIRECTION, &[ct_direction(it)])),
+    )
+}
+
+const fn ct_direction(direction: CtDirection) -> u8 {
+    match direction {
+        CtDirection::Original => IP_CT_DIR_ORIGINAL,
+        CtDirection::Reply => IP_CT_DIR_REPLY,
+    }
+}
+
+const fn state_bit(state: CtState) -> u32 {
+    match state {
+        CtState::Invalid => NF_CT_STATE_INVALID_BIT,
+        CtState::Related => ct_state_bit(IP_CT_RELATED),
+        CtState::New => ct_state_bit(IP_CT_NEW),
+        CtState::Untracked => NF_CT_STATE_UNTRACKED_BIT,
+    }
+}
+
+fn limit(per_second: u32) -> Attributes {
+    let data = Attributes::default()
+        .bytes(NFTA_LIMIT_RATE, &u64::from(per_second).to_be_bytes())
+        .bytes(NFTA_LIMIT_UNIT, &1u64.to_be_bytes())
+        .number(NFTA_LIMIT_BURST, per_second)
+        .number(NFTA_LIMIT_TYPE, NFT_LIMIT_PKTS);
+    expression("limit", data.number(NFTA_LIMIT_FLAGS, 0))
 }
 
 /// Replaces the first register with `(register & mask) ^ xor`. Marks and conntrack states are in host byte order.
-pub(super) fn bitwise(mask: u32, xor: u32) -> Attributes {
+fn bitwise(mask: u32, xor: u32) -> Attributes {
     let value = |number: u32| Attributes::default().bytes(NFTA_DATA_VALUE, &number.to_ne_bytes());
     let data = Attributes::default()
         .number(NFTA_BITWISE_SREG, NFT_REG32_00)
@@ -334,20 +426,14 @@ fn lookup_fields(
     let mut all = Vec::new();
     for field in fields {
         all.push(load(*field, register));
+        if let Field::CtMark(mask) = field {
+            all.push(bitwise(*mask, 0));
+        }
         register += source_of(*field).length().div_ceil(4);
     }
     let lookup = Attributes::default().text(NFTA_LOOKUP_SET, set).number(NFTA_LOOKUP_SREG, NFT_REG32_00);
     all.push(expression("lookup", configure(lookup)));
     all
-}
-
-fn destination_type() -> Attributes {
-    address_type(NFTA_FIB_F_DADDR)
-}
-
-/// Loads the type of the source address, such as `RTN_LOCAL`, into the first register.
-pub(super) fn source_type() -> Attributes {
-    address_type(NFTA_FIB_F_SADDR)
 }
 
 /// Loads the type of the source address (`NFTA_FIB_F_SADDR`) or destination address (`NFTA_FIB_F_DADDR`) into the first
@@ -436,17 +522,24 @@ fn immediate(register: u32, value: &[u8]) -> Attributes {
     )
 }
 
-pub(super) fn verdict(code: i32, chain: Option<&str>) -> Attributes {
+pub(super) fn verdict(verdict: &Verdict) -> Attributes {
     expression(
         "immediate",
         Attributes::default()
             .number(NFTA_IMMEDIATE_DREG, NFT_REG_VERDICT)
-            .nested(NFTA_IMMEDIATE_DATA, verdict_data(code, chain)),
+            .nested(NFTA_IMMEDIATE_DATA, verdict_data(verdict)),
     )
 }
 
 /// Encodes a verdict as the data of an `immediate` expression or of a verdict map element.
-pub(super) fn verdict_data(code: i32, chain: Option<&str>) -> Attributes {
+pub(super) fn verdict_data(verdict: &Verdict) -> Attributes {
+    let (code, chain) = match verdict {
+        Verdict::Accept => (NF_ACCEPT, None),
+        Verdict::Drop => (NF_DROP, None),
+        Verdict::Return => (NFT_RETURN, None),
+        Verdict::Jump(chain) => (NFT_JUMP, Some(chain)),
+        Verdict::Goto(chain) => (NFT_GOTO, Some(chain)),
+    };
     let verdict = Attributes::default().number(NFTA_VERDICT_CODE, code as u32);
     let verdict = chain.into_iter().fold(verdict, |verdict, chain| verdict.text(NFTA_VERDICT_CHAIN, chain));
     Attributes::default().nested(NFTA_DATA_VERDICT, verdict)
@@ -458,6 +551,8 @@ enum FieldSource {
     Meta { key: u32, length: u32 },
     /// The packet's route (the `rt` expression).
     Route { key: u32, length: u32 },
+    /// The packet's conntrack entry (the `ct` expression).
+    Conntrack { key: u32, direction: Option<CtDirection>, length: u32 },
     /// Packet bytes, at an offset from the link-layer, network or transport header that `base` selects.
     Payload { base: u32, offset: u32, length: u32 },
 }
@@ -467,6 +562,7 @@ impl FieldSource {
         match self {
             FieldSource::Meta { length, .. }
             | FieldSource::Route { length, .. }
+            | FieldSource::Conntrack { length, .. }
             | FieldSource::Payload { length, .. } => *length,
         }
     }
@@ -474,27 +570,38 @@ impl FieldSource {
 
 fn source_of(field: Field) -> FieldSource {
     let payload = |base, offset, length| FieldSource::Payload { base, offset, length };
+    let ct = |key, direction, length| FieldSource::Conntrack { key, direction, length };
     match field {
+        Field::CtProtocol => ct(NFT_CT_PROTOCOL, None, 1),
+        Field::CtMark(_) => ct(NFT_CT_MARK, None, 4),
+        Field::CtSource(of, Family::Ipv4) => ct(NFT_CT_SRC_IP, Some(of), 4),
+        Field::CtSource(of, Family::Ipv6) => ct(NFT_CT_SRC_IP6, Some(of), 16),
+        Field::CtDestination(of, Family::Ipv4) => ct(NFT_CT_DST_IP, Some(of), 4),
+        Field::CtDestination(of, Family::Ipv6) => ct(NFT_CT_DST_IP6, Some(of), 16),
+        Field::CtSourcePort(of) => ct(NFT_CT_PROTO_SRC, Some(of), 2),
+        Field::CtDestinationPort(of) => ct(NFT_CT_PROTO_DST, Some(of), 2),
+        Field::Ipv6HopLimit => payload(NFT_PAYLOAD_NETWORK_HEADER, 7, 1),
+        Field::Ipv6DestinationHead => payload(NFT_PAYLOAD_NETWORK_HEADER, 24, 2),
         Field::Iifname => FieldSource::Meta { key: NFT_META_IIFNAME, length: 16 },
         Field::Oifname => FieldSource::Meta { key: NFT_META_OIFNAME, length: 16 },
         Field::Iif => FieldSource::Meta { key: NFT_META_IIF, length: 4 },
         Field::Iifkind => FieldSource::Meta { key: NFT_META_IIFKIND, length: 16 },
         Field::Oifkind => FieldSource::Meta { key: NFT_META_OIFKIND, length: 16 },
         Field::Priority => FieldSource::Meta { key: NFT_META_PRIORITY, length: 4 },
-        Field::Ipv4NextHop => FieldSource::Route { key: NFT_RT_NEXTHOP4, length: 4 },
-        Field::Ipv6NextHop => FieldSource::Route { key: NFT_RT_NEXTHOP6, length: 16 },
+        Field::NextHop(Family::Ipv4) => FieldSource::Route { key: NFT_RT_NEXTHOP4, length: 4 },
+        Field::NextHop(Family::Ipv6) => FieldSource::Route { key: NFT_RT_NEXTHOP6, length: 16 },
         Field::EtherDestination => payload(NFT_PAYLOAD_LL_HEADER, 0, 6),
         Field::Nfproto => FieldSource::Meta { key: NFT_META_NFPROTO, length: 1 },
         Field::Protocol => FieldSource::Meta { key: NFT_META_L4PROTO, length: 1 },
         Field::PacketType => FieldSource::Meta { key: NFT_META_PKTTYPE, length: 1 },
         Field::EtherSource => payload(NFT_PAYLOAD_LL_HEADER, 6, 6),
         Field::EtherType => payload(NFT_PAYLOAD_LL_HEADER, 12, 2),
-        Field::Ipv4Source => payload(NFT_PAYLOAD_NETWORK_HEADER, 12, 4),
-        Field::Ipv4Destination => payload(NFT_PAYLOAD_NETWORK_HEADER, 16, 4),
+        Field::Source(Family::Ipv4) => payload(NFT_PAYLOAD_NETWORK_HEADER, 12, 4),
+        Field::Destination(Family::Ipv4) => payload(NFT_PAYLOAD_NETWORK_HEADER, 16, 4),
         Field::Ipv4SourceHead => payload(NFT_PAYLOAD_NETWORK_HEADER, 12, 1),
         Field::Ipv4DestinationHead => payload(NFT_PAYLOAD_NETWORK_HEADER, 16, 1),
-        Field::Ipv6Source => payload(NFT_PAYLOAD_NETWORK_HEADER, 8, 16),
-        Field::Ipv6Destination => payload(NFT_PAYLOAD_NETWORK_HEADER, 24, 16),
+        Field::Source(Family::Ipv6) => payload(NFT_PAYLOAD_NETWORK_HEADER, 8, 16),
+        Field::Destination(Family::Ipv6) => payload(NFT_PAYLOAD_NETWORK_HEADER, 24, 16),
         Field::ArpSenderMac => payload(NFT_PAYLOAD_NETWORK_HEADER, 8, 6),
         Field::ArpSenderIpv4 => payload(NFT_PAYLOAD_NETWORK_HEADER, 14, 4),
         Field::ArpTargetIpv4 => payload(NFT_PAYLOAD_NETWORK_HEADER, 24, 4),
@@ -510,9 +617,10 @@ fn source_of(field: Field) -> FieldSource {
 }
 
 /// Loads a field into the register `NFT_REG32_00 + register`.
-pub(super) fn load(field: Field, register: u32) -> Attributes {
-    let register = NFT_REG32_00 + register;
+fn load(field: Field, register: u32) -> Attributes {
+    let (offset, register) = (register, NFT_REG32_00 + register);
     match source_of(field) {
+        FieldSource::Conntrack { key, direction, .. } => load_ct(key, direction, offset),
         FieldSource::Meta { key, .. } => expression(
             "meta",
             Attributes::default().number(NFTA_META_DREG, register).number(NFTA_META_KEY, key),

@@ -5,8 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
+use tartan_dataplane::nftables::TableId;
 use tartan_dataplane::policy;
-use tartan_dataplane::{ForeignChain, ForeignRule, TABLE, Test, Verdict, name_server};
+use tartan_dataplane::{ForeignChain, ForeignRule, Test, Verdict, name_server};
 use tartan_model::{Cidr, Family};
 
 use super::socket::Nftables;
@@ -32,8 +33,11 @@ pub(crate) fn read(nft: &mut Nftables) -> Result<Vec<ForeignChain>, KernelError>
             nft.dump_nfproto(NFT_MSG_GETCHAIN, number, &Attributes::default(), usize::MAX, |body| {
                 chain(family, body)
             })?;
-        let tables: BTreeSet<String> =
-            found.iter().filter(|chain| chain.entry.is_some()).map(|chain| chain.table.clone()).collect();
+        let tables: BTreeSet<String> = found
+            .iter()
+            .filter(|chain| chain.drops_by_default.is_some())
+            .map(|chain| chain.table.clone())
+            .collect();
         // Index the chains by name: a node with many Services has tens of thousands of chains and rules.
         let mut chains: BTreeMap<(String, String), ForeignChain> =
             found.into_iter().map(|chain| ((chain.table.clone(), chain.name.clone()), chain)).collect();
@@ -71,7 +75,7 @@ pub fn dropping_input_chains() -> Result<Vec<String>, KernelError> {
                 let (table, name) = (text(body, NFTA_CHAIN_TABLE)?, text(body, NFTA_CHAIN_NAME)?);
                 let is_match = hook(body) == Some(NF_INET_LOCAL_IN)
                     && drops(body)
-                    && table != TABLE
+                    && !TableId::is_in_ruleset(&table)
                     && table != policy::TABLE;
                 is_match.then(|| format!("{family} {table} {name}"))
             })?;
@@ -81,7 +85,7 @@ pub fn dropping_input_chains() -> Result<Vec<String>, KernelError> {
 }
 
 /// Returns the flowtables of all tables, each as "family table flowtable". Tartan creates none.
-pub(super) fn flowtables(nft: &mut Nftables) -> Result<Vec<String>, KernelError> {
+pub(crate) fn flowtables(nft: &mut Nftables) -> Result<Vec<String>, KernelError> {
     let mut all = Vec::new();
     for (number, family) in FAMILIES {
         let name = |body: &[u8]| {
@@ -103,7 +107,7 @@ pub(super) fn flowtables(nft: &mut Nftables) -> Result<Vec<String>, KernelError>
 }
 
 pub(super) fn is_own_table(name: &str) -> bool {
-    [TABLE, policy::TABLE, name_server::TABLE].contains(&name)
+    TableId::is_in_ruleset(name) || [policy::TABLE, name_server::TABLE].contains(&name)
 }
 
 fn hook(body: &[u8]) -> Option<u32> {
@@ -131,7 +135,7 @@ fn chain(family: &'static str, body: &[u8]) -> Option<ForeignChain> {
     // Only base chains on the forward hook are entry points; NAT chains drop nothing on their own. In bridge tables the
     // hook is `NF_BR_FORWARD`, which has the same number.
     let entry = (hook(body) == Some(NF_INET_FORWARD)).then(|| drops(body));
-    Some(ForeignChain { family, table, name, entry, rules: Vec::new() })
+    Some(ForeignChain { family, table, name, drops_by_default: entry, rules: Vec::new() })
 }
 
 /// Parses a dumped rule into its table name, its chain name, and the matches and verdict that can be decoded.
@@ -241,7 +245,7 @@ impl RuleParser {
                 let loaded = self.registers.get(&register(NFTA_LOOKUP_SREG));
                 let known =
                     loaded.is_some_and(|it| !matches!(it, Protocol | DestinationPort | DestinationType));
-                self.rule.tests.push(if known { Test::Among } else { Test::Unknown });
+                self.rule.tests.push(if known { Test::InSet } else { Test::Unknown });
             }
             "immediate" if register(NFTA_IMMEDIATE_DREG) == NFT_REG_VERDICT => {
                 self.rule.verdict = field(NFTA_IMMEDIATE_DATA).and_then(verdict)

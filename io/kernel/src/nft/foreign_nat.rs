@@ -3,7 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use tartan_dataplane::{ForeignNat, ForeignRule, HOST_PORT_PRIORITY, PublishedPort, TakenPort, Test};
+use tartan_dataplane::reserved::priority;
+use tartan_dataplane::{ForeignNat, ForeignRule, PublishedPort, TakenPort, Test};
 use tartan_model::{Cidr, Family};
 
 use super::foreign::{FAMILIES, family, is_own_table, number, rule, text};
@@ -23,7 +24,7 @@ struct Chain {
 }
 
 /// Returns which of these ports other programs' rules take, and kube-proxy's cluster ranges.
-pub(super) fn read(nft: &mut Nftables, ports: &[PublishedPort]) -> Result<ForeignNat, KernelError> {
+pub(crate) fn read(nft: &mut Nftables, ports: &[PublishedPort]) -> Result<ForeignNat, KernelError> {
     let mut found = ForeignNat::default();
     for (nfproto, name) in FAMILIES.into_iter().filter(|(nfproto, _)| *nfproto != NFPROTO_BRIDGE) {
         let chains =
@@ -72,7 +73,7 @@ fn chain(body: &[u8]) -> Option<Chain> {
     let of_hook = |kind| number(wire::find(wire::find(body, NFTA_CHAIN_HOOK)?, kind)?);
     let precedes_host_ports = text(body, NFTA_CHAIN_TYPE).is_some_and(|kind| kind == "nat")
         && of_hook(NFTA_HOOK_HOOKNUM) == Some(NF_INET_PRE_ROUTING)
-        && of_hook(NFTA_HOOK_PRIORITY).is_some_and(|priority| priority.cast_signed() < HOST_PORT_PRIORITY);
+        && of_hook(NFTA_HOOK_PRIORITY).is_some_and(|priority| priority.cast_signed() < priority::HOST_PORTS);
     (!is_own_table(&table)).then_some(Chain { table, name, precedes_host_ports })
 }
 

@@ -56,7 +56,7 @@ enum Finding {
 ///
 /// # Errors
 /// Fails if nftables cannot be read.
-pub(super) fn find_any(nft: &mut Nftables) -> Result<Option<ForeignLimit>, KernelError> {
+pub(crate) fn find_any(nft: &mut Nftables) -> Result<Option<ForeignLimit>, KernelError> {
     for (nfproto, family) in foreign::FAMILIES.into_iter().chain([(NFPROTO_NETDEV, "netdev")]) {
         let entry = |body: &[u8]| entry_chain(nfproto, body);
         let mut entries: BTreeMap<String, Vec<String>> = BTreeMap::new();

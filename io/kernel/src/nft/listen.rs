@@ -4,15 +4,16 @@
 use std::os::fd::{AsFd, BorrowedFd};
 
 use netlink_sys::Socket;
-use tartan_dataplane::nftables::TableFamily;
+use tartan_dataplane::nftables::{TableFamily, TableId};
 use tartan_dataplane::{Notice, Row};
 
+use super::socket::{self, table_of};
+use super::tables::Tables;
 use super::uapi::*;
-use super::{docker, elements, foreign, policy, socket};
+use super::{docker, foreign, policy};
 use crate::KernelError;
 use crate::buffers;
 use crate::rtnl::{self, MAX_DATAGRAM_LEN, Messages};
-use crate::wire;
 
 /// Size of the receive buffer, in which notifications wait until they are read.
 const RECEIVE_BUFFER_SIZE: usize = 4 << 20;
@@ -43,13 +44,6 @@ pub(crate) struct Changes {
     pub(crate) any: bool,
 }
 
-/// The netlink port IDs of Tartan's own sockets. Changes made through these sockets do not make the tables stale.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct OwnPortIds {
-    pub(crate) ruleset: u32,
-    pub(crate) policy: u32,
-}
-
 impl Listener {
     pub(crate) fn open() -> Result<Listener, KernelError> {
         let socket = rtnl::netfilter_socket().map_err(KernelError::Socket)?;
@@ -59,15 +53,15 @@ impl Listener {
         Ok(Listener { socket, buffer: Vec::with_capacity(MAX_DATAGRAM_LEN) })
     }
 
-    /// Reads all pending notifications. Changes to tables, chains, rules and sets that came from `ports` are not
-    /// reported as stale.
-    pub(crate) fn drain(&mut self, ports: OwnPortIds) -> Changes {
+    /// Reads all pending notifications. Changes to tables, chains, rules and sets are not reported as stale if they
+    /// came from the socket of `tables`, or from the policy table's, which has the netlink port ID `policy_port`.
+    pub(crate) fn drain(&mut self, tables: &Tables, policy_port: u32) -> Changes {
+        let ports = (tables.writer.nft.port_id(), policy_port);
         let mut changes = Changes::default();
         loop {
             match rtnl::receive(&self.socket, &mut self.buffer, libc::MSG_DONTWAIT) {
-                Ok(()) => {
-                    Messages(&self.buffer).for_each(|message| handle_message(&message, ports, &mut changes))
-                }
+                Ok(()) => Messages(&self.buffer)
+                    .for_each(|message| handle_message(&message, tables, ports, &mut changes)),
                 Err(error) if error.raw_os_error() == Some(libc::EAGAIN) => return changes,
                 Err(error) => {
                     (changes.stale, changes.policy_stale, changes.foreign) = (true, true, true);
@@ -88,36 +82,35 @@ impl AsFd for Listener {
     }
 }
 
-fn handle_message(message: &rtnl::Message<'_>, ports: OwnPortIds, changes: &mut Changes) {
+fn handle_message(
+    message: &rtnl::Message<'_>,
+    tables: &Tables,
+    (ruleset_port, policy_port): (u32, u32),
+    changes: &mut Changes,
+) {
     changes.any = true;
     changes.foreign |= is_foreign(message);
     changes.foreign_contents |= socket::kind_of(message) != Some(NFT_MSG_NEWGEN)
         && !socket::body(message).and_then(table_of).is_some_and(foreign::is_own_table);
-    changes.stale |= docker::affects_docker_chains(message) && message.port() != ports.ruleset;
+    changes.stale |= docker::affects_docker_chains(message) && message.port() != ruleset_port;
     let (Some((kind, family)), Some(body)) = (socket::kind_and_family(message), socket::body(message)) else {
         return;
     };
     if kind != NFT_MSG_NEWGEN && family == TableFamily::Inet && policy::is_ours(body) {
-        changes.policy_stale |= message.port() != ports.policy;
+        changes.policy_stale |= message.port() != policy_port;
     }
-    if kind == NFT_MSG_NEWGEN || !elements::is_ours(body) {
+    if kind == NFT_MSG_NEWGEN || !is_in_ruleset(body) {
         return;
     }
     if !matches!(kind, NFT_MSG_NEWSETELEM | NFT_MSG_DELSETELEM) {
-        changes.stale |= message.port() != ports.ruleset;
+        changes.stale |= message.port() != ruleset_port;
         return;
     }
-    let Some((set, list)) = elements::parse_list(body) else { return };
-    let rows = list.filter_map(|bytes| elements::element(family, set, bytes)).map(Row::Element);
+    let rows = tables.decode(family, body).into_iter().flatten().map(Row::Element);
     changes.rows.extend(rows.map(|row| match kind {
-        NFT_MSG_NEWSETELEM => Notice::Is(row),
+        NFT_MSG_NEWSETELEM => Notice::Present(row),
         _ => Notice::Gone(row.key()),
     }));
-}
-
-/// Returns the name of a message's table, which is attribute 1 for every type of object.
-fn table_of(body: &[u8]) -> Option<&str> {
-    wire::text(wire::find(body, NFTA_TABLE_NAME)?)
 }
 
 /// Returns true if a notification reports a change to another program's table, chain, rule or flowtable.
@@ -134,5 +127,9 @@ fn is_foreign(message: &rtnl::Message<'_>) -> bool {
             | NFT_MSG_NEWFLOWTABLE
             | NFT_MSG_DELFLOWTABLE
     );
-    is_relevant && !socket::body(message).is_some_and(|body| elements::is_ours(body) || policy::is_ours(body))
+    is_relevant && !socket::body(message).is_some_and(|body| is_in_ruleset(body) || policy::is_ours(body))
+}
+
+fn is_in_ruleset(body: &[u8]) -> bool {
+    table_of(body).is_some_and(TableId::is_in_ruleset)
 }

@@ -9,41 +9,33 @@
 
 mod compare;
 mod elements;
-mod expr;
-mod hosts;
-mod layout;
-mod peers;
 mod read;
-mod strays;
-mod transaction;
 mod write;
 
 use std::collections::BTreeSet;
 
+use tartan_dataplane::nftables::TableId;
 use tartan_dataplane::policy::{Direction, Epoch, PolicyRow, PolicyTable, TABLE};
 use tartan_dataplane::{Connection, Notice, Step, StepError};
 
-use super::ruleset::{OWNED, is_table_conflict, read_error, table_error};
-use super::socket::Nftables;
-use super::uapi::NFTA_TABLE_NAME;
+use super::socket;
+use super::writer::{
+    Origin, Rejections, TableWriter, Transaction, WriteMode, is_table_conflict, read_error, table_error,
+};
 use crate::conntrack::{Conntrack, MarkFilter};
-use crate::wire;
 use crate::{KernelError, Refused, TcpConnection};
-pub(crate) use layout::{LOG_GROUP, log_prefix};
 use read::TableContents;
-use transaction::Origin;
-use write::{RowChange, WriteMode};
+use write::RowChange;
 
+const ID: TableId = TableId::inet(TABLE);
 /// Maximum number of attempts at a transaction. Each retry uses a different [`WriteMode`], or skips failed removals.
 const MAX_ATTEMPTS: usize = 8;
 
 /// Writes and reads the policy table.
 #[derive(Debug)]
 pub(crate) struct Policy {
-    nft: Nftables,
+    pub(crate) writer: TableWriter,
     connections: Conntrack,
-    /// The table flags in use: [`OWNED`], or 0 if the kernel does not support ownership.
-    flags: u32,
     /// The cached state of the table, or `None` if the table has not been read yet.
     state: Option<TableState>,
     /// True if this process wrote the table's static chains and sets.
@@ -71,9 +63,6 @@ pub(crate) struct Outcome {
     pub(crate) is_stale: bool,
 }
 
-/// The kernel's errors for a transaction, each with the origin of the rejected message.
-type Rejections = Vec<(Origin, Refused)>;
-
 impl Policy {
     /// Opens the netlink sockets for nftables and conntrack.
     ///
@@ -81,22 +70,12 @@ impl Policy {
     /// Fails if the kernel does not support netfilter netlink.
     pub(crate) fn open() -> Result<Policy, KernelError> {
         Ok(Policy {
-            nft: Nftables::open()?,
+            writer: TableWriter::open()?,
             connections: Conntrack::open()?,
-            flags: OWNED,
             state: None,
             has_written: false,
             has_cleared_marks: false,
         })
-    }
-
-    pub(crate) fn disable_ownership(&mut self) {
-        self.flags = 0;
-    }
-
-    /// Returns the netlink port ID that notifications about this socket's own changes carry.
-    pub(crate) fn port_id(&self) -> u32 {
-        self.nft.port_id()
     }
 
     /// Reads all rows of the table. Returns no rows if the table does not exist.
@@ -108,8 +87,8 @@ impl Policy {
             (self.has_written, self.has_cleared_marks) = (false, false);
             return Ok(Vec::new());
         };
-        let is_owned =
-            found.flags == self.flags && (self.flags == 0 || found.owner == Some(self.nft.port_id()));
+        let is_owned = found.flags == self.writer.flags
+            && (found.flags == 0 || found.owner == Some(self.writer.nft.port_id()));
         let intact = self.has_written && is_owned && !found.is_damaged;
         let table = PolicyTable { intact, epoch: found.epoch.unwrap_or(Epoch::LAST), stages: found.stages };
         Ok([PolicyRow::Table(table)].into_iter().chain(found.rows).collect())
@@ -121,7 +100,7 @@ impl Policy {
     /// # Errors
     /// Fails if nftables cannot be read.
     pub(crate) fn denied(&mut self) -> Result<Vec<(Option<Direction>, u64)>, KernelError> {
-        read::deny_counters(&mut self.nft)
+        read::deny_counters(&mut self.writer.nft)
     }
 
     /// Creates conntrack entries for TCP connections that were established before connection tracking started.
@@ -141,7 +120,7 @@ impl Policy {
     }
 
     fn read_table(&mut self) -> Result<Option<TableContents>, KernelError> {
-        let found = read::read(&mut self.nft)?;
+        let found = read::read(&mut self.writer.nft)?;
         self.state = Some(found.as_ref().map_or_else(TableState::default, TableState::of));
         Ok(found)
     }
@@ -172,13 +151,11 @@ impl Policy {
     }
 
     fn remove(&mut self) -> Result<bool, Rejections> {
-        let mut txn = transaction::Transaction::new(false);
-        txn.delete_table();
+        let mut txn = Transaction::default();
+        txn.at(Origin::Table).delete_table(ID.family, ID.name);
         (self.state, self.has_written, self.has_cleared_marks) = (None, false, false);
-        match self.nft.commit(&txn.finish().0) {
-            Err(refused) if !refused.iter().all(|(_, refused)| refused.errno == libc::ENOENT) => {
-                Err(refused.into_iter().map(|(_, refused)| (Origin::Table, refused)).collect())
-            }
+        match self.writer.commit(txn) {
+            Err(refused) if !refused.iter().all(|(_, refused)| refused.errno == libc::ENOENT) => Err(refused),
             _ => Ok(false),
         }
     }
@@ -223,13 +200,12 @@ impl Policy {
     /// rows. If the kernel does not support table ownership, falls back to an ordinary table. Returns true if more may
     /// have changed than was requested.
     fn transact(&mut self, changes: &[RowChange<'_>]) -> Result<bool, Rejections> {
-        let is_damaged = self.state().map_err(|error| read_failure(&error))?.is_damaged;
+        let TableState { epoch, is_damaged } = *self.state().map_err(|error| read_failure(&error))?;
         let table = changes.iter().find_map(RowChange::table);
-        if table.is_some() {
-            self.adopt().map_err(|error| read_failure(&error))?;
+        if table.is_some() && !self.has_written && epoch.is_some() {
+            self.writer.adopt([(ID.family, ID.name)]);
         }
-        let mut mode =
-            WriteMode { flags: self.flags, recreate: table.is_some() && is_damaged, one_per_message: false };
+        let mut mode = WriteMode { recreate: table.is_some() && is_damaged, ..self.writer.mode() };
         let mut skipped = BTreeSet::new();
         let mut last = Vec::new();
         for _ in 0..MAX_ATTEMPTS {
@@ -256,19 +232,6 @@ impl Policy {
         Err(last)
     }
 
-    /// Takes ownership of a table left by a previous agent. This needs its own transaction, because the kernel does not
-    /// allow adding a base chain in the transaction that changes the owner (`nf_tables_addchain`). Errors are ignored
-    /// here, because the next transaction reports them.
-    fn adopt(&mut self) -> Result<(), KernelError> {
-        if !self.has_written && self.state()?.epoch.is_some() {
-            let mut txn = transaction::Transaction::new(false);
-            txn.begin(Origin::Table);
-            txn.table(self.flags);
-            self.nft.commit(&txn.finish().0).ok();
-        }
-        Ok(())
-    }
-
     /// Chooses how to retry a rejected transaction, and adds removals of missing objects to `skipped`. Returns `None`
     /// if a retry cannot help.
     fn next_mode(
@@ -283,16 +246,7 @@ impl Policy {
             *origin == Origin::Table && is_table_conflict(refused.errno)
         };
         if writes && refused.iter().any(is_conflict) {
-            return match mode {
-                WriteMode { recreate: false, .. } => Some(WriteMode { recreate: true, ..mode }),
-                WriteMode { flags: 0, .. } => None,
-                _ => {
-                    tracing::info!(
-                        "this kernel does not support nftables table ownership; other programs can change tartan's rules"
-                    );
-                    Some(WriteMode { flags: 0, recreate: false, ..mode })
-                }
-            };
+            return mode.after_conflict();
         }
         if refused.iter().any(|(origin, _)| !matches!(origin, Origin::Step(_))) {
             return None;
@@ -321,22 +275,16 @@ impl Policy {
         mode: WriteMode,
         skipped: &BTreeSet<usize>,
     ) -> Result<(), Rejections> {
-        let found =
-            if mode.recreate { self.read_table().map_err(|error| read_failure(&error))? } else { None };
-        let (batch, origins) = if mode.recreate {
-            write::recreate(changes, mode, found)
-        } else {
-            write::in_place(changes, mode, skipped)
+        let txn = match mode.recreate {
+            true => write::recreate(changes, mode, self.read_table().map_err(|error| read_failure(&error))?),
+            false => write::in_place(changes, mode, skipped),
         };
-        let origin = |position: usize| origins.get(position).copied().unwrap_or(Origin::Table);
-        self.nft.commit(&batch).map_err(|refused| {
-            refused.into_iter().map(|(position, refused)| (origin(position), refused)).collect()
-        })
+        self.writer.commit(txn)
     }
 
     /// Updates the cached state after a successful commit.
     fn record_commit(&mut self, changes: &[RowChange<'_>], mode: WriteMode) {
-        self.flags = mode.flags;
+        self.writer.record_success(mode);
         let state = self.state.get_or_insert_default();
         if let Some(table) = changes.iter().find_map(RowChange::table) {
             *state = TableState { epoch: Some(table.epoch), is_damaged: false };
@@ -374,9 +322,9 @@ fn previous_epoch(epoch: Epoch) -> Epoch {
     Epoch::of(u64::from(epoch.number()) + u64::from(Epoch::LAST.number()) - 2)
 }
 
-/// Returns true if a message refers to the policy table. The table name is attribute 1 for every type of object.
+/// Returns true if a message refers to the policy table.
 pub(super) fn is_ours(body: &[u8]) -> bool {
-    wire::find(body, NFTA_TABLE_NAME).and_then(wire::text) == Some(TABLE)
+    socket::table_of(body) == Some(TABLE)
 }
 
 fn read_failure(error: &KernelError) -> Rejections {

@@ -55,6 +55,10 @@ impl Batch {
         self.messages.len() - 1
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.messages.len()
+    }
+
     /// Returns true if the batch has no messages.
     pub fn is_empty(&self) -> bool {
         self.messages.is_empty()
@@ -76,7 +80,7 @@ impl Nftables {
     }
 
     /// Returns the socket's netlink port ID. Notifications about changes made through this socket carry that ID.
-    pub(super) fn port_id(&self) -> u32 {
+    pub(crate) fn port_id(&self) -> u32 {
         let mut address = netlink_sys::SocketAddr::new(0, 0);
         self.socket.get_address(&mut address).map_or(0, |()| address.port_number())
     }
@@ -273,6 +277,11 @@ pub(super) fn kind_and_family(message: &Message<'_>) -> Option<(u8, TableFamily)
 /// Returns the attributes of a message, which follow `struct nfgenmsg`.
 pub(super) fn body<'a>(message: &Message<'a>) -> Option<&'a [u8]> {
     message.payload.get(4..)
+}
+
+/// Returns the name of a message's table, which is attribute 1 for every type of object.
+pub(super) fn table_of(body: &[u8]) -> Option<&str> {
+    wire::text(wire::find(body, NFTA_TABLE_NAME)?)
 }
 
 const fn nftables_message_type(kind: u8) -> u16 {

@@ -116,7 +116,6 @@ pub(crate) const NFT_SET_EVAL: u32 = 0x20;
 pub(crate) const NFT_SET_CONCAT: u32 = 0x80;
 
 // enum nft_set_attributes
-pub(crate) const NFTA_SET_TABLE: u16 = 1;
 pub(crate) const NFTA_SET_NAME: u16 = 2;
 pub(crate) const NFTA_SET_FLAGS: u16 = 3;
 pub(crate) const NFTA_SET_KEY_TYPE: u16 = 4;
@@ -145,7 +144,6 @@ pub(crate) const NFTA_SET_ELEM_PAD: u16 = 8;
 pub(crate) const NFTA_SET_ELEM_KEY_END: u16 = 10;
 
 // enum nft_set_elem_list_attributes
-pub(crate) const NFTA_SET_ELEM_LIST_TABLE: u16 = 1;
 pub(crate) const NFTA_SET_ELEM_LIST_SET: u16 = 2;
 pub(crate) const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
 
@@ -409,21 +407,14 @@ pub(crate) const NFULNL_COPY_PACKET: u8 = 2;
 
 // IP protocols (netinet/in.h)
 pub(crate) const IPPROTO_ICMP: u8 = 1;
-pub(crate) const IPPROTO_IGMP: u8 = 2;
 pub(crate) const IPPROTO_TCP: u8 = 6;
 pub(crate) const IPPROTO_UDP: u8 = 17;
 pub(crate) const IPPROTO_ICMPV6: u8 = 58;
 pub(crate) const IPPROTO_SCTP: u8 = 132;
 
 // ICMPv6 message types (linux/icmpv6.h, netinet/icmp6.h)
-pub(crate) const ICMPV6_MGM_QUERY: u8 = 130;
-pub(crate) const ICMPV6_MGM_REDUCTION: u8 = 132;
-pub(crate) const ND_ROUTER_SOLICIT: u8 = 133;
-pub(crate) const ND_NEIGHBOR_ADVERT: u8 = 136;
-pub(crate) const ICMPV6_MLD2_REPORT: u8 = 143;
 
 // Packet types (linux/if_packet.h)
-pub(crate) const PACKET_HOST: u8 = 0;
 
 // Address types (linux/rtnetlink.h)
 pub(crate) const RTN_LOCAL: u32 = 2;

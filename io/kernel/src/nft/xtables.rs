@@ -19,7 +19,7 @@ pub(super) fn test(name: &str, revision: u32, info: &[u8]) -> Option<Test> {
     let is_zero =
         |from: usize, to: usize| info.get(from..to).is_some_and(|bytes| bytes.iter().all(|it| *it == 0));
     let known = || match (name, revision) {
-        ("set", _) => Some(Test::Among),
+        ("set", _) => Some(Test::InSet),
         // The source ports, the destination ports, and then options and negations.
         ("tcp" | "udp", 0)
             if (word(0)?, word(2)?) == (0, u16::MAX) && is_zero(8, if name == "tcp" { 12 } else { 9 }) =>

@@ -139,7 +139,7 @@ pub(super) fn notice(message: &Message<'_>) -> Option<Notice> {
 }
 
 fn ownership_notice(row: XfrmRow, reqid: u32) -> Notice {
-    if reqid == XFRM_REQID { Notice::Is(Row::Xfrm(row)) } else { Notice::Gone(Key::Xfrm(row.key())) }
+    if reqid == XFRM_REQID { Notice::Present(Row::Xfrm(row)) } else { Notice::Gone(Key::Xfrm(row.key())) }
 }
 
 /// Parses a policy if its selector has the form that Tartan uses. Policies with a mark or an XFRM interface ID are
@@ -193,8 +193,11 @@ mod tests {
             let state = XfrmState { source, destination, spi: 0x0102_0304, key: None };
             let key = EspKey::new([7; 36]);
             let found = decode(&new_state(&state, &key));
-            assert_eq!(found, Some(Notice::Is(Row::Xfrm(XfrmRow::State(state)))));
-            assert_eq!(decode(&new_policy(&policy)), Some(Notice::Is(Row::Xfrm(XfrmRow::Policy(policy)))));
+            assert_eq!(found, Some(Notice::Present(Row::Xfrm(XfrmRow::State(state)))));
+            assert_eq!(
+                decode(&new_policy(&policy)),
+                Some(Notice::Present(Row::Xfrm(XfrmRow::Policy(policy))))
+            );
         }
     }
 

@@ -135,7 +135,7 @@ pub(crate) fn blackhole(dst: &str) -> Route {
 
 fn route(dst: &str, kind: RouteKind) -> Route {
     let dst: tartan_model::Cidr = dst.parse().unwrap();
-    Route { dst, metric: Route::usual_metric(Family::of(dst.first())), kind, source: None, mtu: None }
+    Route { dst, metric: Route::default_metric(Family::of(dst.first())), kind, source: None, mtu: None }
 }
 
 pub(crate) fn create(row: impl Into<Box<Row>>) -> Step {

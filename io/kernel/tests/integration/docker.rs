@@ -11,7 +11,7 @@ const RULE: &str = "-A DOCKER-USER -m mark --mark 0x2000000/0x2000000 -m comment
 const PROGRAMS: [(&str, &str); 2] = [("iptables-nft", "10.1.0.0/16"), ("ip6tables-nft", "fd00:1::/48")];
 
 fn ruleset() -> Row {
-    Row::Ruleset(Ruleset { intact: true, parts: Some(Parts::default()), refuses_plain: false })
+    Row::Ruleset(Ruleset::of(Parts::default()))
 }
 
 fn found(kernel: &mut Kernel) -> Row {

@@ -12,6 +12,7 @@ mod common;
 mod container;
 mod docker;
 mod echo;
+mod feature_table;
 mod netns;
 mod next_hops;
 mod nftables;

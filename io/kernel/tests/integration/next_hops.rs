@@ -105,7 +105,7 @@ fn kernel_model_loses_the_same_next_hops_as_the_kernel() {
                 let from = Row::Link(bridge(link));
                 let down = Row::Link(tartan_dataplane::Link { up: false, ..bridge(link) });
                 let step = if is_removed { remove(from) } else { change(&from, &down) };
-                model.act(&step).unwrap();
+                model.apply_step(&step).unwrap();
                 apply_ok(&mut kernel, &[step]);
                 catch_up(&mut kernel, &mut observed);
                 assert_eq!(observed, model, "{link} removed: {is_removed}");

@@ -1,59 +1,70 @@
 //! Tests the `tartan` nftables tables against a real kernel.
 
-use tartan_dataplane::nftables::TableFamily;
-use tartan_dataplane::{Element, ElementValue, KernelState, Key, Parts, Protocol, Row, Ruleset, Step, diff};
+use std::net::IpAddr;
+
+use tartan_dataplane::antispoof::{CONTROL_PORTS, HAIRPIN_PORTS, MACS, NODES, SOURCES, TUNNEL_PORTS, VNIS};
+use tartan_dataplane::host_ports::{Forwarding, HAIRPIN};
+use tartan_dataplane::masquerade::{CROSS_NETWORK, LOCAL_PODS, MASQUERADED, NOT_MASQUERADED};
+use tartan_dataplane::nftables::{ByFamily, TableFamily};
+use tartan_dataplane::{KernelState, Key, Parts, Protocol, Row, Ruleset, Step, diff};
 use tartan_kernel::Kernel;
-use tartan_model::{Cidr, Mac};
+use tartan_model::{Cidr, Mac, Vni};
 
 use crate::common::{Scratch, ifname, veth};
 
 fn ruleset() -> Row {
-    Row::Ruleset(Ruleset { intact: true, parts: Some(Parts::default()), refuses_plain: false })
+    Row::Ruleset(Ruleset::of(Parts::default()))
 }
 
 fn elements() -> Vec<Row> {
     let link = ifname("tt0123456789ab");
-    let member = |table, member| Row::Element(Element { table, value: member });
     let mac = Mac::from_bytes([2, 0, 0, 0, 0, 1]);
-    let source = |address: &str| ElementValue::Source(link.clone(), mac, address.parse().unwrap());
+    let source = |table: TableFamily, address| SOURCES.element(table, (link.clone(), mac, ip(address)));
     let mut rows = Vec::new();
     for table in [TableFamily::Bridge, TableFamily::Inet] {
-        rows.push(member(table, ElementValue::Mac(link.clone(), mac)));
-        rows.push(member(table, source("10.1.0.2")));
-        rows.push(member(table, source("fd00::2")));
-        rows.push(member(table, ElementValue::Node("192.0.2.1".parse().unwrap())));
-        rows.push(member(table, ElementValue::Node("2001:db8::1".parse().unwrap())));
-        rows.push(member(table, ElementValue::Tunnel(Protocol::Udp, 8472)));
-        rows.push(member(table, ElementValue::Control(Protocol::Tcp, 8474)));
+        rows.extend([
+            MACS.element(table, (link.clone(), mac)),
+            source(table, "10.1.0.2"),
+            source(table, "fd00::2"),
+            NODES.element(table, (ip("192.0.2.1"),)),
+            NODES.element(table, (ip("2001:db8::1"),)),
+            TUNNEL_PORTS.element(table, (Protocol::Udp, 8472_u16)),
+            CONTROL_PORTS.element(table, (Protocol::Tcp, 8474_u16)),
+        ]);
     }
-    rows.push(member(TableFamily::Bridge, ElementValue::Port(link.clone())));
-    rows.push(member(TableFamily::Inet, ElementValue::Vxlan(8472, 77.try_into().unwrap())));
-    rows.push(member(TableFamily::Inet, ElementValue::LocalPod("10.1.0.2".parse().unwrap())));
-    rows.push(member(TableFamily::Inet, ElementValue::LocalPod("fd00::2".parse().unwrap())));
+    rows.push(HAIRPIN_PORTS.element(TableFamily::Bridge, (link.clone(), link.clone())));
+    rows.push(VNIS.element(TableFamily::Inet, (8472_u16, Vni::try_from(77).unwrap())));
+    rows.extend(["10.1.0.2", "fd00::2"].map(|address| LOCAL_PODS.element(TableFamily::Inet, (ip(address),))));
     rows.extend(ranges());
-    rows.push(member(TableFamily::Arp, source("10.1.0.2")));
+    rows.push(source(TableFamily::Arp, "10.1.0.2"));
     rows
+}
+
+fn ip(text: &str) -> IpAddr {
+    text.parse().unwrap()
+}
+
+fn pair(sets: &'static ByFamily, from: &str, to: &str) -> Row {
+    sets.element(TableFamily::Inet, (from.parse::<Cidr>().unwrap(), to.parse::<Cidr>().unwrap()))
 }
 
 /// Returns elements for the interval sets that control masquerading and isolation between networks.
 fn ranges() -> Vec<Row> {
-    let range = |text: &str| text.parse::<Cidr>().unwrap();
-    let members = [
-        ElementValue::Masquerade(range("10.1.0.0/16"), range("0.0.0.0/0")),
-        ElementValue::Masquerade(range("fd00:1::/48"), range("::/0")),
-        ElementValue::NoMasquerade(range("10.1.0.0/16"), range("10.1.0.0/16")),
-        ElementValue::NoMasquerade(range("10.1.0.0/16"), range("224.0.0.0/4")),
-        ElementValue::NoMasquerade(range("10.1.0.0/16"), range("255.255.255.255/32")),
-        ElementValue::NoMasquerade(range("fd00:1::/48"), range("fe80::/10")),
-        ElementValue::CrossNetwork(range("10.1.0.0/16"), range("10.2.0.0/16")),
-        ElementValue::CrossNetwork(range("fd00:1::/48"), range("fd00:2::/48")),
-    ];
-    members.map(|member| Row::Element(Element { table: TableFamily::Inet, value: member })).into()
+    vec![
+        pair(&MASQUERADED, "10.1.0.0/16", "0.0.0.0/0"),
+        pair(&MASQUERADED, "fd00:1::/48", "::/0"),
+        pair(&NOT_MASQUERADED, "10.1.0.0/16", "10.1.0.0/16"),
+        pair(&NOT_MASQUERADED, "10.1.0.0/16", "224.0.0.0/4"),
+        pair(&NOT_MASQUERADED, "10.1.0.0/16", "255.255.255.255/32"),
+        pair(&NOT_MASQUERADED, "fd00:1::/48", "fe80::/10"),
+        pair(&CROSS_NETWORK, "10.1.0.0/16", "10.2.0.0/16"),
+        pair(&CROSS_NETWORK, "fd00:1::/48", "fd00:2::/48"),
+    ]
 }
 
 fn ruleset_with(masquerade: bool, isolated: bool) -> Row {
-    let parts = Parts { masquerade, isolation: isolated, judged: isolated, ..Parts::default() };
-    Row::Ruleset(Ruleset { intact: true, parts: Some(parts), refuses_plain: false })
+    let parts = Parts { masquerade, isolation: isolated, bridge_policy: isolated, ..Parts::default() };
+    Row::Ruleset(Ruleset::of(parts))
 }
 
 fn create(rows: &[Row]) -> Vec<Step> {
@@ -149,10 +160,11 @@ fn optional_parts_are_added_and_removed() {
     // A restarted agent keeps the existing parts until it knows which ones are needed.
     let mut next = scratch.kernel();
     let mut host = next.read(&[]).unwrap();
-    let parts = Parts { masquerade: true, isolation: true, judged: true, ..Parts::default() };
-    let found = Ruleset { intact: false, parts: Some(parts), refuses_plain: false };
+    let parts = Parts { masquerade: true, isolation: true, bridge_policy: true, ..Parts::default() };
+    let found = Ruleset { intact: false, parts: Some(parts), refuses_plain: false, features: Vec::new() };
     assert_eq!(host.rows.get(&Key::Ruleset), Some(&Row::Ruleset(found.clone())));
-    let unknown = Row::Ruleset(Ruleset { intact: true, parts: None, refuses_plain: false });
+    let unknown =
+        Row::Ruleset(Ruleset { intact: true, parts: None, refuses_plain: false, features: Vec::new() });
     let answers = next.apply(&[Step::Change { from: Row::Ruleset(found), to: unknown }]);
     assert_eq!(answers, [Ok(())]);
     follow(&mut next, &mut host);
@@ -165,22 +177,21 @@ fn host_ports_are_updated_and_listed_by_nft() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     let mut host = kernel.read(&[]).unwrap();
-    let element = |value| Row::Element(Element { table: TableFamily::Inet, value });
     let port = |address: Option<&str>, to: &str| {
         let (address, to) = (address.map(|address| address.parse().unwrap()), to.parse().unwrap());
-        element(ElementValue::HostPort { protocol: Protocol::Tcp, address, port: 8080, to })
+        Forwarding { protocol: Protocol::Tcp, address, port: 8080, to }.row()
     };
     let parts = Parts { host_ports: true, ..Parts::default() };
     for last in [2, 3, 2] {
         let (ipv4, ipv6) = (format!("10.1.0.{last}"), format!("fd00::{last}"));
         let mut all = vec![
-            Row::Ruleset(Ruleset { intact: true, parts: Some(parts), refuses_plain: false }),
+            Row::Ruleset(Ruleset::of(parts)),
             port(None, &format!("{ipv4}:80")),
             port(None, &format!("[{ipv6}]:80")),
             port(Some("192.0.2.1"), &format!("{ipv4}:81")),
             port(Some("2001:db8::1"), &format!("[{ipv6}]:81")),
-            element(ElementValue::Itself(ipv4.parse().unwrap())),
-            element(ElementValue::Itself(ipv6.parse().unwrap())),
+            HAIRPIN.element(TableFamily::Inet, (ip(&ipv4), ip(&ipv4))),
+            HAIRPIN.element(TableFamily::Inet, (ip(&ipv6), ip(&ipv6))),
         ];
         all.sort_by_key(Row::key);
         settle(&mut kernel, &mut host, &all);
@@ -208,10 +219,7 @@ fn range_replaces_overlapping_range() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     let mut host = kernel.read(&[]).unwrap();
-    let kept = |to: &str| {
-        let member = ElementValue::NoMasquerade("10.1.0.0/16".parse().unwrap(), to.parse().unwrap());
-        Row::Element(Element { table: TableFamily::Inet, value: member })
-    };
+    let kept = |to| pair(&NOT_MASQUERADED, "10.1.0.0/16", to);
     for to in ["192.168.0.0/24", "192.168.0.0/16", "192.168.0.0/24", "0.0.0.0/0"] {
         let all = vec![ruleset_with(true, false), kept(to)];
         settle(&mut kernel, &mut host, &all);
@@ -250,7 +258,12 @@ fn ruleset_round_trips_and_is_owned() {
     let mut host = next.read(&[]).unwrap();
     assert_eq!(
         host.rows.get(&Key::Ruleset),
-        Some(&Row::Ruleset(Ruleset { intact: false, parts: Some(Parts::default()), refuses_plain: false }))
+        Some(&Row::Ruleset(Ruleset {
+            intact: false,
+            parts: Some(Parts::default()),
+            refuses_plain: false,
+            features: Vec::new()
+        }))
     );
     assert_eq!(filter_rows(&host).len(), sorted.len());
     let found = host.rows.get(&Key::Ruleset).unwrap().clone();

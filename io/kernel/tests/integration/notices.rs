@@ -244,7 +244,8 @@ fn external_sysctl_changes_are_reported() {
     // These sysctls have not been read yet, so their changes are not reported.
     keys.iter().for_each(|key| write(key, "0"));
     let sysctl_notices = |notices: KernelEvents| {
-        let settings = notices.rows.into_iter().filter(|notice| matches!(notice, Notice::Is(Row::Sysctl(_))));
+        let settings =
+            notices.rows.into_iter().filter(|notice| matches!(notice, Notice::Present(Row::Sysctl(_))));
         settings.collect::<Vec<_>>()
     };
     assert_eq!(sysctl_notices(kernel.poll_events()), []);
@@ -253,7 +254,7 @@ fn external_sysctl_changes_are_reported() {
         assert!(!is_readable(&kernel, 0));
         write(key, "1");
         assert!(is_readable(&kernel, 0), "{key:?}");
-        let setting = Notice::Is(Row::Sysctl(Sysctl { key: key.clone(), value: 1 }));
+        let setting = Notice::Present(Row::Sysctl(Sysctl { key: key.clone(), value: 1 }));
         assert!(sysctl_notices(apply_events(&mut kernel, &mut observed)).contains(&setting), "{key:?}");
         assert_eq!(observed, kernel.read(&keys).unwrap());
     }
@@ -263,6 +264,6 @@ fn external_sysctl_changes_are_reported() {
     apply_events(&mut kernel, &mut observed);
     let accept = keys.last().unwrap();
     write(accept, "2");
-    let setting = Notice::Is(Row::Sysctl(Sysctl { key: accept.clone(), value: 2 }));
+    let setting = Notice::Present(Row::Sysctl(Sysctl { key: accept.clone(), value: 2 }));
     assert_eq!(sysctl_notices(kernel.poll_events()), [setting]);
 }

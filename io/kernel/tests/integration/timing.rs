@@ -116,7 +116,8 @@ fn routes() {
     let steps: Vec<_> = rows.iter().cloned().map(create).collect();
     timed("create 5000 routes", || apply_ok(&mut kernel, &steps));
     let (notices, _) = timed("receive their notifications", || kernel.poll_events());
-    let reported = notices.rows.iter().filter(|notice| matches!(notice, Notice::Is(Row::Route(_)))).count();
+    let reported =
+        notices.rows.iter().filter(|notice| matches!(notice, Notice::Present(Row::Route(_)))).count();
     assert_eq!((reported, notices.lost), (5000, false));
     let (read, _) = timed("read everything", || kernel.read(&[]).unwrap());
     assert_eq!(read.rows.len(), 5001);

@@ -3,10 +3,11 @@
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
+use tartan_dataplane::antispoof::TUNNEL_PORTS;
 use tartan_dataplane::nftables::TableFamily;
+use tartan_dataplane::plain::ENCRYPTED_VNIS;
 use tartan_dataplane::{
-    Element, ElementValue, EspKey, Parts, Protocol, Reason, Row, Ruleset, StepError, XfrmPolicy, XfrmRow,
-    XfrmState,
+    EspKey, Parts, Protocol, Reason, Row, Ruleset, StepError, XfrmPolicy, XfrmRow, XfrmState,
 };
 use tartan_kernel::{Leftovers, Pins, netns};
 use tartan_model::Family;
@@ -189,11 +190,16 @@ const OTHER_VNI: u8 = 8;
 #[test]
 fn unencrypted_packets_are_dropped_where_encryption_is_required() {
     let nodes = nodes();
-    let element = |value| Row::Element(Element { table: TableFamily::Inet, value });
     let wanted = [
-        Row::Ruleset(Ruleset { intact: true, parts: Some(Parts::default()), refuses_plain: true }),
-        element(ElementValue::Tunnel(Protocol::Udp, 8472)),
-        element(ElementValue::EncryptedVxlan(8472, u32::from(VNI).try_into().unwrap())),
+        Row::Ruleset(Ruleset {
+            intact: true,
+            parts: Some(Parts::default()),
+            refuses_plain: true,
+            features: Vec::new(),
+        }),
+        TUNNEL_PORTS.element(TableFamily::Inet, (Protocol::Udp, 8472_u16)),
+        ENCRYPTED_VNIS
+            .element(TableFamily::Inet, (8472_u16, tartan_model::Vni::try_from(u32::from(VNI)).unwrap())),
     ];
     let datagrams = [vxlan(VNI), b"tiny".to_vec(), vxlan(9)];
     let passes = |ends| datagrams.each_ref().map(|datagram| arrives(&nodes, ends, datagram));
@@ -220,7 +226,9 @@ fn unencrypted_packets_are_dropped_where_encryption_is_required() {
 fn unencrypted_packets_stay_dropped_until_all_networks_are_known() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
-    let ruleset = |parts, refuses_plain| Row::Ruleset(Ruleset { intact: true, parts, refuses_plain });
+    let ruleset = |parts, refuses_plain| {
+        Row::Ruleset(Ruleset { intact: true, parts, refuses_plain, features: Vec::new() })
+    };
     let all = Some(Parts::default());
     let unknown = [(None, false, false), (None, true, true), (None, false, true)];
     let known = [(all, false, false), (all, true, true)];

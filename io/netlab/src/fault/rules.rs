@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use std::os::fd::AsFd;
 
 use anyhow::{Context, Result};
-use tartan_dataplane::nftables::{Base, BaseKind, Chain, Field, Hook, Rule, Statement, Table, TableFamily};
+use tartan_dataplane::nftables::{
+    Base, BaseKind, Chain, DROP, Field, Hook, Rule, Statement, Table, TableFamily, TableId,
+};
 use tartan_kernel::{Batch, KernelError, Nftables, Rtnl, netns};
 use tartan_model::IfName;
 
@@ -75,7 +77,7 @@ fn table(state: &State, bars: &[Bar<'_>]) -> Table {
         rules: rules.iter().filter(|(of, _)| *of == hook).map(|(_, rule)| rule.clone()).collect(),
     };
     let chains = HOOKS.map(chain).into();
-    Table { family: TableFamily::Bridge, name: TABLE.into(), sets: Vec::new(), chains }
+    Table { id: TableId { family: TableFamily::Bridge, name: TABLE }, sets: Vec::new(), chains }
 }
 
 /// The rules of a bar, and where they stand. What is for the outside host is for the router first, which is the bridge
@@ -95,7 +97,7 @@ fn rules(state: &State, bar: &Bar<'_>) -> Vec<(Hook, Rule)> {
         Some((End::Outside, End::Outside)) => None,
     };
     let Some((hook, way)) = place else { return Vec::new() };
-    let whole = |what: Rule| (hook, [way.clone(), what, vec![Statement::Drop]].concat());
+    let whole = |what: Rule| (hook, [way.clone(), what, vec![DROP]].concat());
     matches(bar.what).into_iter().map(whole).collect()
 }
 

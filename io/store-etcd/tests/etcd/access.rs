@@ -6,10 +6,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::server::Cluster;
-use crate::suite::{put, wait_until};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use tartan_store::{Store, StoreError};
 use tartan_store_etcd::EtcdFiles;
+use tartan_testkit::store_suite::PATIENCE;
+use tartan_testkit::store_suite::put;
+use tartan_testkit::wait_until;
 
 /// An authority and what it has issued, as files.
 struct Authority {
@@ -63,7 +65,7 @@ fn text(path: &std::path::Path) -> String {
 fn refused(cluster: &Cluster, files: &EtcdFiles, word: &str) -> String {
     let store = cluster.open_by(files);
     let mut told = String::new();
-    wait_until(word, || {
+    wait_until(word, PATIENCE, || {
         let error = store.list("").unwrap_err();
         assert!(matches!(error, StoreError::Unavailable { .. }));
         told = std::error::Error::source(&error).unwrap().to_string();
@@ -74,7 +76,7 @@ fn refused(cluster: &Cluster, files: &EtcdFiles, word: &str) -> String {
 
 fn serves(cluster: &Cluster, files: &EtcdFiles) {
     let store = cluster.open_by(files);
-    wait_until("it serves", || store.list("").is_ok());
+    wait_until("it serves", PATIENCE, || store.list("").is_ok());
     let revision = put(&store, "a", "1");
     assert_eq!(store.get("a").unwrap().unwrap().revision, revision);
     assert!(store.watch("", revision).unwrap().changes().is_ok());
@@ -142,7 +144,7 @@ fn a_renewed_certificate_is_used_without_a_restart() {
     fs::copy(new_cert, cert).unwrap();
     assert!(store.list("").is_err(), "the key is not its own yet");
     fs::copy(new_key, key).unwrap();
-    wait_until("it is let in", || store.list("").is_ok());
+    wait_until("it is let in", PATIENCE, || store.list("").is_ok());
 }
 
 #[test]
@@ -183,10 +185,10 @@ fn a_user_with_a_password_and_only_the_rights_it_needs() {
     let mut cluster = cluster;
     cluster.stop(0);
     cluster.start_all();
-    wait_until("it serves again", || store.get("b").is_ok());
+    wait_until("it serves again", PATIENCE, || store.get("b").is_ok());
     // Somebody who lets in without asking is no trouble to who would tell.
     root(&cluster, &["auth", "disable"]);
-    wait_until("it serves still", || store.get("b").is_ok());
+    wait_until("it serves still", PATIENCE, || store.get("b").is_ok());
     let login = EtcdFiles {
         user: Some("tartan".into()),
         password: Some(cluster.folder.path().join("hush")),
@@ -226,7 +228,7 @@ fn authentication_is_switched_on_under_clients_that_run() {
     root(&cluster, &["user", "grant-role", "tartan", "tartan"]);
     assert!(store.get("b").is_err());
     fs::write(cluster.folder.path().join("hush"), "renewed\n").unwrap();
-    wait_until("it logs in again", || store.get("b").is_ok());
+    wait_until("it logs in again", PATIENCE, || store.get("b").is_ok());
 }
 
 fn root(cluster: &Cluster, args: &[&str]) {

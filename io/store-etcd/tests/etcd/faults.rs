@@ -7,10 +7,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::server::Cluster;
-use crate::suite::{put, wait_until, woken};
 use nix::sys::signal::Signal;
 use tartan_store::{Change, Durability, Expect, Store, StoreError, Watch};
 use tartan_store_etcd::{Etcd, EtcdFiles};
+use tartan_testkit::store_suite::PATIENCE;
+use tartan_testkit::store_suite::{put, woken};
+use tartan_testkit::wait_until;
 
 /// A ceiling of a call: its deadline, and a busy machine.
 const CEILING: Duration = Duration::from_secs(10);
@@ -39,7 +41,7 @@ fn without_a_server_every_call_fails_in_time_and_says_so() {
         assert!(store.leases().is_err());
         if hang {
             cluster.signal(0, Signal::SIGCONT);
-            wait_until("it serves again", || store.get("a").is_ok());
+            wait_until("it serves again", PATIENCE, || store.get("a").is_ok());
         }
     }
 }
@@ -107,7 +109,7 @@ fn a_value_that_the_server_is_set_up_to_refuse_is_refused_by_its_key() {
     let mut cluster = Cluster::new(1, &["--max-request-bytes", "65536"].map(String::from), false);
     cluster.start_all();
     let store = cluster.open();
-    wait_until("etcd serves", || store.list("").is_ok());
+    wait_until("etcd serves", PATIENCE, || store.list("").is_ok());
     let error = store.put("a", &[b'x'; 128 << 10], Expect::Any, Durability::Crash).unwrap_err();
     assert!(matches!(&error, StoreError::Refused { key, .. } if key == "a"), "{error:?}");
     let source = std::error::Error::source(&error).unwrap().to_string();
@@ -127,23 +129,23 @@ fn a_watch_goes_on_after_a_restart_and_misses_nothing() {
     assert!(matches!(watch.changes(), Err(StoreError::Unavailable { .. })), "as long as it is broken");
     cluster.start_all();
     // Written before the watch is back, or after.
-    wait_until("it is written", || writer.put("a", b"1", Expect::Any, Durability::Crash).is_ok());
-    wait_until("it is seen", || saw(&mut *watch, "a"));
+    wait_until("it is written", PATIENCE, || writer.put("a", b"1", Expect::Any, Durability::Crash).is_ok());
+    wait_until("it is seen", PATIENCE, || saw(&mut *watch, "a"));
     put(&writer, "b", "1");
-    wait_until("it is seen", || saw(&mut *watch, "b"));
+    wait_until("it is seen", PATIENCE, || saw(&mut *watch, "b"));
 }
 
 #[test]
 fn a_watch_on_a_server_that_hangs_goes_on_at_another() {
     let cluster = Cluster::start(3);
     let (writer, reader) = (cluster.open(), cluster.open());
-    wait_until("it is written", || writer.put("a", b"1", Expect::Any, Durability::Crash).is_ok());
+    wait_until("it is written", PATIENCE, || writer.put("a", b"1", Expect::Any, Durability::Crash).is_ok());
     // Both use the first endpoint.
     let mut watch = reader.watch("", reader.list("").unwrap().revision).unwrap();
     cluster.signal(0, Signal::SIGSTOP);
-    wait_until("it is written", || writer.put("b", b"1", Expect::Any, Durability::Crash).is_ok());
+    wait_until("it is written", PATIENCE, || writer.put("b", b"1", Expect::Any, Durability::Crash).is_ok());
     let begin = Instant::now();
-    wait_until("it is seen", || saw(&mut *watch, "b"));
+    wait_until("it is seen", PATIENCE, || saw(&mut *watch, "b"));
     eprintln!("seen after {:?}", begin.elapsed());
     cluster.signal(0, Signal::SIGCONT);
 }
@@ -157,11 +159,15 @@ fn three_members_that_lose_one_after_the_other_serve_and_keep_leases() {
     for number in 0..3 {
         cluster.stop(number);
         let key = format!("k{number}");
-        wait_until("it is written", || store.put(&key, b"", Expect::Any, Durability::Crash).is_ok());
-        wait_until("it is seen", || saw(&mut *watch, &key));
-        wait_until("it is renewed", || store.renew_lease("n1", "id-1", Duration::from_secs(15)).is_ok());
+        wait_until("it is written", PATIENCE, || {
+            store.put(&key, b"", Expect::Any, Durability::Crash).is_ok()
+        });
+        wait_until("it is seen", PATIENCE, || saw(&mut *watch, &key));
+        wait_until("it is renewed", PATIENCE, || {
+            store.renew_lease("n1", "id-1", Duration::from_secs(15)).is_ok()
+        });
         cluster.start_one(number);
-        wait_until("the member is back", || {
+        wait_until("the member is back", PATIENCE, || {
             let endpoint = format!("http://127.0.0.1:{}", cluster.members[number].port);
             std::process::Command::new("etcdctl")
                 .env("ETCDCTL_API", "3")
@@ -182,11 +188,15 @@ fn a_member_that_is_cut_off_from_the_majority_is_no_store() {
     assert!(watch.changes().is_ok());
     cluster.stop(1);
     cluster.stop(2);
-    wait_until("the watch says so", || matches!(watch.changes(), Err(StoreError::Unavailable { .. })));
+    wait_until("the watch says so", PATIENCE, || {
+        matches!(watch.changes(), Err(StoreError::Unavailable { .. }))
+    });
     assert!(store.get("a").is_err(), "no old state is told");
     cluster.start_one(1);
-    wait_until("two of three serve", || store.put("a", b"1", Expect::Any, Durability::Crash).is_ok());
-    wait_until("it is seen", || saw(&mut *watch, "a"));
+    wait_until("two of three serve", PATIENCE, || {
+        store.put("a", b"1", Expect::Any, Durability::Crash).is_ok()
+    });
+    wait_until("it is seen", PATIENCE, || saw(&mut *watch, "a"));
 }
 
 #[test]
@@ -199,7 +209,7 @@ fn a_swap_whose_answer_was_lost_is_told_as_done_once() {
         let hang = scope.spawn(|| {
             for _ in 0..3 {
                 let enough = written.load(Ordering::Relaxed) + 5;
-                wait_until("some are written", || written.load(Ordering::Relaxed) >= enough);
+                wait_until("some are written", PATIENCE, || written.load(Ordering::Relaxed) >= enough);
                 cluster.signal(0, Signal::SIGSTOP);
                 thread::sleep(Duration::from_millis(2500));
                 cluster.signal(0, Signal::SIGCONT);

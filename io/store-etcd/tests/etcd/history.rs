@@ -3,12 +3,14 @@
 use std::fs;
 
 use crate::server::Cluster;
-use crate::suite::{put, wait_until};
 use tartan_store::{History, Store, StoreError};
+use tartan_testkit::store_suite::PATIENCE;
+use tartan_testkit::store_suite::put;
+use tartan_testkit::wait_until;
 
 fn history(store: &dyn Store) -> History {
     let mut found = None;
-    wait_until("etcd lists", || {
+    wait_until("etcd lists", PATIENCE, || {
         found = store.list("").ok();
         found.is_some()
     });
@@ -44,11 +46,11 @@ fn a_wiped_store_is_another_and_its_watches_end() {
     cluster.start_all();
     // Another agent is quicker, and its revisions outrun those of before.
     let other = cluster.open();
-    wait_until("etcd serves", || other.list("").is_ok());
+    wait_until("etcd serves", PATIENCE, || other.list("").is_ok());
     for count in 0..40 {
         put(&other, "b", &count.to_string());
     }
-    wait_until("the watch ends", || matches!(watch.changes(), Err(StoreError::Compacted)));
+    wait_until("the watch ends", PATIENCE, || matches!(watch.changes(), Err(StoreError::Compacted)));
     let after = history(&store);
     assert_ne!(after.store, before.store);
     assert_eq!(history(&store), after, "that is what there is now");
@@ -68,7 +70,7 @@ fn what_is_restored_from_a_snapshot_is_the_same_store_in_another_history() {
     fs::remove_dir_all(cluster.data(0)).unwrap();
     cluster.restore(&snapshot);
     cluster.start_all();
-    wait_until("the watch ends", || matches!(watch.changes(), Err(StoreError::Compacted)));
+    wait_until("the watch ends", PATIENCE, || matches!(watch.changes(), Err(StoreError::Compacted)));
     let after = history(&store);
     assert_eq!(after.store, before.store);
     assert_ne!(after.epoch, before.epoch);
@@ -84,7 +86,7 @@ fn that_somebody_deletes_everything_of_ours_is_a_wipe_and_not_a_deletion_of_each
     let mut watch = store.watch("", store.list("").unwrap().revision).unwrap();
     assert_eq!(watch.changes().unwrap(), []);
     cluster.ctl(&["del", "/tartan/", "--prefix"]);
-    wait_until("the watch ends", || match watch.changes() {
+    wait_until("the watch ends", PATIENCE, || match watch.changes() {
         Err(StoreError::Compacted) => true,
         Ok(changes) => {
             assert_eq!(changes, []);

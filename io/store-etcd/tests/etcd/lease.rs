@@ -4,8 +4,8 @@ use std::thread;
 use std::time::Duration;
 
 use crate::server::Cluster;
-use crate::suite::lease::LONG;
 use tartan_store::Store;
+use tartan_testkit::store_suite::lease::LONG;
 
 /// etcd's own leases.
 fn etcd_leases(cluster: &Cluster) -> usize {

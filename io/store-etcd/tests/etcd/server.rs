@@ -7,11 +7,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use crate::suite::{Shared, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tartan_store::Store;
 use tartan_store_etcd::{Etcd, EtcdFiles, EtcdUrl};
+use tartan_testkit::store_suite::PATIENCE;
+use tartan_testkit::store_suite::Shared;
+use tartan_testkit::wait_until;
 
 /// A cluster of etcd.
 pub(crate) struct Cluster {
@@ -38,7 +40,7 @@ impl Cluster {
         cluster.start_all();
         // It listens before it has a leader.
         let store = cluster.open();
-        wait_until("etcd serves", || store.list("").is_ok());
+        wait_until("etcd serves", PATIENCE, || store.list("").is_ok());
         cluster
     }
 
@@ -61,7 +63,7 @@ impl Cluster {
             self.start_one(number);
         }
         for member in &self.members {
-            wait_until("etcd listens", || TcpStream::connect(("127.0.0.1", member.port)).is_ok());
+            wait_until("etcd listens", PATIENCE, || TcpStream::connect(("127.0.0.1", member.port)).is_ok());
         }
     }
 

@@ -3,8 +3,8 @@
 use std::thread;
 
 use crate::server::Cluster;
-use crate::suite::put;
 use tartan_store::Store;
+use tartan_testkit::store_suite::put;
 
 #[test]
 fn keys_of_others_and_such_as_we_would_not_write_are_passed_over() {

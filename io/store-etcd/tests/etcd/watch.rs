@@ -4,9 +4,11 @@ use std::thread;
 use std::time::Duration;
 
 use crate::server::Cluster;
-use crate::suite::watch::{keys, quiet_watch};
-use crate::suite::{put, wait_until};
 use tartan_store::{Durability, Expect, Store, StoreError};
+use tartan_testkit::store_suite::PATIENCE;
+use tartan_testkit::store_suite::put;
+use tartan_testkit::store_suite::watch::{keys, quiet_watch};
+use tartan_testkit::wait_until;
 
 /// As beside Kubernetes or flannel: others change much, and compact.
 #[test]
@@ -15,7 +17,7 @@ fn a_watch_goes_on_after_changes_of_others_were_compacted() {
     let mut cluster = Cluster::new(1, &flags, false);
     cluster.start_all();
     let store = cluster.open();
-    wait_until("etcd serves", || store.list("").is_ok());
+    wait_until("etcd serves", PATIENCE, || store.list("").is_ok());
     let mut watch = quiet_watch(&store);
     for count in 0..5 {
         cluster.ctl(&["put", "/other", &count.to_string()]);
@@ -26,8 +28,8 @@ fn a_watch_goes_on_after_changes_of_others_were_compacted() {
     cluster.ctl(&["compaction", &newest.to_string()]);
     cluster.stop(0);
     cluster.start_all();
-    wait_until("it is written", || store.put("k", b"", Expect::Any, Durability::Crash).is_ok());
-    wait_until("it is seen", || match watch.changes() {
+    wait_until("it is written", PATIENCE, || store.put("k", b"", Expect::Any, Durability::Crash).is_ok());
+    wait_until("it is seen", PATIENCE, || match watch.changes() {
         Err(StoreError::Compacted) => panic!("everything is to be listed again"),
         changes => changes.is_ok_and(|changes| keys(&changes) == ["k"]),
     });
@@ -46,11 +48,11 @@ fn a_watch_behind_a_compaction_is_told_to_list_anew() {
     let mut live = quiet_watch(&store);
     cluster.ctl(&["compaction", &newest.to_string()]);
     let mut behind = store.watch("", first).unwrap();
-    wait_until("it is told", || matches!(behind.changes(), Err(StoreError::Compacted)));
+    wait_until("it is told", PATIENCE, || matches!(behind.changes(), Err(StoreError::Compacted)));
     assert!(matches!(behind.changes(), Err(StoreError::Compacted)), "it stays so");
     // A watch that was there goes on.
     put(&store, "k", "5");
-    wait_until("it is seen", || keys(&live.changes().unwrap()) == ["k"]);
+    wait_until("it is seen", PATIENCE, || keys(&live.changes().unwrap()) == ["k"]);
     // A listing goes on from where its watch does.
     let listing = store.list("").unwrap();
     assert!(store.watch("", listing.revision).unwrap().changes().is_ok());

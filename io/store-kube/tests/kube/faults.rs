@@ -6,7 +6,7 @@ use serde_json::json;
 use tartan_store_kube::{KubeClient, KubeConfig, Resource};
 
 use crate::place::{Seen, config_maps};
-use crate::server::Server;
+use tartan_testkit::api_server::Server;
 
 /// A kind that somebody has defined.
 const API: &str = "/apis/example.org/v1";

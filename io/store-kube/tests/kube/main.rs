@@ -8,6 +8,4 @@ mod faults;
 #[cfg(test)]
 mod place;
 #[cfg(test)]
-mod server;
-#[cfg(test)]
 mod writes;

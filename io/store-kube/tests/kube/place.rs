@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use tartan_store_kube::{Event, KubeClient, KubeConfig, Resource};
 
-use crate::server::Server;
+use tartan_testkit::api_server::Server;
 
 /// Names the kubeconfig of a real cluster, on which tests may make what they like in namespaces of their own.
 const REAL: &str = "TARTAN_TEST_KUBECONFIG";

@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::place::Place;
-use crate::suite::lease::LONG;
-use crate::suite::put;
 use rusqlite::Connection;
 use tartan_store::{Sqlite, Store, StoreError};
+use tartan_testkit::store_suite::lease::LONG;
+use tartan_testkit::store_suite::put;
 
 #[test]
 fn a_reboot_ends_every_lease() {

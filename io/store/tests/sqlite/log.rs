@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use crate::place::Place;
-use crate::suite::{Ended, put};
 use tartan_store::Store;
+use tartan_testkit::store_suite::{Ended, put};
 
 fn log_size(place: &Place) -> u64 {
     let mut log = place.file.clone().into_os_string();

@@ -6,10 +6,10 @@ use std::path::Path;
 use std::thread;
 
 use crate::place::Place;
-use crate::suite::put;
 use nix::unistd::{Uid, geteuid, setfsuid};
 use rusqlite::Connection;
 use tartan_store::{OpenError, Sqlite, Store};
+use tartan_testkit::store_suite::put;
 
 fn refusal(path: &Path) -> OpenError {
     Sqlite::open(path).err().unwrap()

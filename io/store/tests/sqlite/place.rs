@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::suite::Shared;
 use tartan_store::{Sqlite, Store};
+use tartan_testkit::store_suite::Shared;
 
 /// A folder that vanishes with the test, and the database's path in it.
 pub(crate) struct Place {

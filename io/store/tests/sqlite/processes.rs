@@ -6,8 +6,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use crate::place::Place;
-use crate::suite::woken;
 use tartan_store::{Change, Durability, Expect, Revision, Sqlite, Store, StoreError};
+use tartan_testkit::store_suite::woken;
 
 const FILE: &str = "TARTAN_STORE_TEST_FILE";
 const KEYS: usize = 100;

@@ -1,8 +1,8 @@
 //! Files under a store that serves.
 
 use crate::place::Place;
-use crate::suite::{put, swap::put_if};
 use tartan_store::{Expect, History, Store, StoreError};
+use tartan_testkit::store_suite::{put, swap::put_if};
 
 #[test]
 fn a_file_is_one_history() {

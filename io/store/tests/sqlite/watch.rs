@@ -5,11 +5,11 @@ use std::thread;
 use std::time::Instant;
 
 use crate::place::{Place, names};
-use crate::suite::watch::{keys, quiet_watch};
-use crate::suite::{PATIENCE, put, woken};
 use nix::sched::{CloneFlags, unshare};
 use nix::unistd::geteuid;
 use tartan_store::{Change, Expect, LOG_KEEP, Revision, Store, StoreError};
+use tartan_testkit::store_suite::watch::{keys, quiet_watch};
+use tartan_testkit::store_suite::{PATIENCE, put, woken};
 
 #[test]
 fn what_nobody_looked_at_is_collapsed() {

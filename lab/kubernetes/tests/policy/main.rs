@@ -9,11 +9,5 @@
 
 #[path = "../common/mod.rs"]
 mod common;
-#[path = "../../../scenarios/tests/policy/listeners.rs"]
-mod listeners;
-#[path = "../../../scenarios/tests/policy/messages.rs"]
-mod messages;
-#[path = "../../../scenarios/tests/policy/questions.rs"]
-mod questions;
 mod stage;
 mod stories;

@@ -1,7 +1,7 @@
 //! The cluster that stories begin with: everybody of [`world`] in pods of real kubelets, listening.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::process::Command;
 
@@ -16,42 +16,17 @@ use tartan_oracle::cases::world::{self, NAMESPACES, NODES, OUTSIDE, SERVED_PORTS
 use tartan_scenarios::wait_until;
 
 use crate::common::{PATIENCE, Shared};
-use crate::listeners::Listeners;
+use tartan_scenarios::policy_traffic::Listeners;
+pub(crate) use tartan_scenarios::policy_traffic::Place;
 
 /// The host beyond the lab's router.
 const BEYOND: &str = "192.0.2.2";
-
-/// A place that asks and answers.
-pub(crate) struct Place {
-    /// As stories call it.
-    pub(crate) name: String,
-    pub(crate) netns: OwnedFd,
-    /// Where it is asked.
-    address: [IpAddr; 1],
-    /// As whom pods of other nodes see it. A node asks by the address of its end of the tunnel.
-    known_as: IpAddr,
-}
 
 /// The cluster, with the pods and namespaces of stories.
 pub(crate) struct Stage {
     cluster: Shared,
     pub(crate) places: Vec<Place>,
     _listeners: Listeners,
-}
-
-impl Place {
-    /// Stories use the primary family.
-    pub(crate) fn address(&self, _: Family) -> IpAddr {
-        self.address[0]
-    }
-
-    pub(crate) fn addresses(&self) -> &[IpAddr] {
-        &self.address
-    }
-
-    pub(crate) fn is_pod(&self) -> bool {
-        self.name.contains('/')
-    }
 }
 
 impl Stage {
@@ -89,7 +64,7 @@ impl Stage {
         match name {
             "everything" => Cidr::everything(Family::Ipv4).to_string(),
             "pods" => PODS[0].to_owned(),
-            name => Cidr::host(self.place(name).known_as).to_string(),
+            name => Cidr::host(self.place(name).known_as[0]).to_string(),
         }
     }
 
@@ -182,22 +157,27 @@ fn places(cluster: &Shared) -> Vec<Place> {
     let place = |pod: RunningPod| {
         pod.answer().unwrap();
         let (netns, address) = (netns::open(&pod.netns).unwrap(), pod.addresses[0]);
-        Place { name: pod.name.to_string(), netns, address: [address], known_as: address }
+        Place { name: pod.name.to_string(), netns, addresses: vec![address], known_as: vec![address] }
     };
     let mut places: Vec<Place> = pods.map(place).collect();
     assert_eq!(places.len(), world::pods().count());
     for (number, node) in (2..).zip(NODES) {
         let netns = netns::open(&Path::new(netns::DIRECTORY).join(cluster.name().netns(node))).unwrap();
         let afar = places.iter().find(|place| world::node_of(place.name.split_once('/').unwrap().1) != node);
-        let afar = afar.expect("somebody on another node").address[0];
+        let afar = afar.expect("somebody on another node").addresses[0];
         let known_as = netns::run_in(netns.as_fd(), || source(afar)).unwrap();
         // The control plane has the first address of the wire.
         let address = [IpAddr::from([172, 30, 0, number])];
-        places.push(Place { name: format!("node:{node}"), netns, address, known_as });
+        places.push(Place {
+            name: format!("node:{node}"),
+            netns,
+            addresses: address.to_vec(),
+            known_as: vec![known_as],
+        });
     }
     let netns = netns::open(&Path::new(netns::DIRECTORY).join(cluster.name().netns("outside"))).unwrap();
     let address: IpAddr = BEYOND.parse().unwrap();
-    places.push(Place { name: OUTSIDE.to_owned(), netns, address: [address], known_as: address });
+    places.push(Place { name: OUTSIDE.to_owned(), netns, addresses: vec![address], known_as: vec![address] });
     places
 }
 

@@ -6,8 +6,8 @@ use tartan_model::Family;
 use tartan_oracle::cases::{self, Case, Expectation, Labelled, Step};
 
 use crate::common::Shared;
-use crate::questions::{self, Question};
 use crate::stage::Stage;
+use tartan_scenarios::policy_traffic::questions::{self, Question};
 
 /// How soon nodes have what was written.
 const CATCH_UP: Duration = Duration::from_secs(5);

@@ -7,7 +7,7 @@ use tartan_model::{Cidr, Family, ObjectName, Order, ProtocolNumber};
 use tartan_objects::calico::{
     CalicoPolicySpec, CalicoRule, HttpMatch, HttpPath, RuleAction, ServiceAccountMatch,
 };
-use tartan_objects::call::HttpRequest;
+use tartan_objects::http::HttpRequest;
 use tartan_objects::istio::{
     AuthorizationAction, AuthorizationRule, AuthorizationSpec, Operation, PROXY_LABEL, ROOT_NAMESPACE,
     Source, TargetRef,

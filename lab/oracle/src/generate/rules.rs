@@ -44,7 +44,7 @@ pub(super) fn calico_rule(dice: &mut Dice, direction: Direction, is_global: bool
             _ => condition(dice, &mut rule.source),
         }
     }
-    if rule.hazard().is_some() {
+    if rule.rejection_reason().is_some() {
         rule.ip_version = None;
         for end in [&mut rule.source, &mut rule.destination] {
             end.nets.clear();

@@ -1,7 +1,7 @@
 //! Matches HTTP requests against the method, path and host patterns in rules.
 
 use tartan_objects::calico::{HttpMatch, HttpPath};
-use tartan_objects::call::HttpRequest;
+use tartan_objects::http::HttpRequest;
 use tartan_objects::istio::Operation;
 
 /// Escapes that remain after decoding a path that was percent-encoded twice.

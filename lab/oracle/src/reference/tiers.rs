@@ -6,8 +6,8 @@ use tartan_model::{Name, ObjectName, Order, Verdict};
 use tartan_objects::calico::{
     CalicoPolicySpec, HostEndpoint, HostInterface, ObjectSelector, ProfileSpec, RuleAction,
 };
-use tartan_objects::call::HttpRequest;
 use tartan_objects::cluster_policy::{ClusterNetworkPolicy, ClusterTier};
+use tartan_objects::http::HttpRequest;
 use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 use tartan_objects::policy::Direction;
 

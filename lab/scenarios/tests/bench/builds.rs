@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 use tartan_scenarios::figures::{cpu, quantile, resident_kib};
 use tartan_scenarios::way::Way;
-use tartan_scenarios::{CROWD_POOLS, Lab, lock, programs};
+use tartan_scenarios::{CROWD_POOLS, Lab, lock, policies, programs};
 
 use crate::release::Node;
 
@@ -37,6 +37,7 @@ fn speed_compared_with_another_build() {
     let [start_time, start_cpu] = start(&builds);
     let rows = [
         ("CNI ADD", "ms", add(&builds)),
+        ("policy change, until it is enforced", "ms", policy_change(&builds)),
         ("start with 5,000 peers", "s", start_time),
         ("start with 5,000 peers, CPU time", "s", start_cpu),
         ("sleeve, time for a gigabyte", "s", stream(&builds, "--set attachment=routed")),
@@ -96,6 +97,31 @@ fn add(builds: &Builds) -> [f64; 3] {
         nodes[at].add_and_delete(&labs[at]);
         let [mut adds, _] = std::mem::take(&mut nodes[at].times);
         [quantile(&mut adds, 0.5)]
+    })[0]
+}
+
+/// Each round changes ten times which pods 20 policies allow, and takes the median time of `apply --wait`.
+fn policy_change(builds: &Builds) -> [f64; 3] {
+    let labs = labs(builds, "--preset canal --nodes 1 --pods 0 --family dual");
+    let apps: Vec<String> = (0..20).map(|number| format!("app{number}")).collect();
+    let files = labs.each_ref().map(|lab| {
+        apps.iter().for_each(|app| policies::add_pods(lab, &[&format!("{app}@n1")]));
+        ["app0", "app1"].map(|client| {
+            let file = lab.file("n1", &format!("from-{client}.yaml"));
+            let objects: Vec<String> = apps.iter().map(|app| policies::only_from(app, &[client])).collect();
+            std::fs::write(&file, objects.join("---\n")).unwrap();
+            file.display().to_string()
+        })
+    });
+    medians(|at| {
+        let apply = |file: &String| {
+            let begin = Instant::now();
+            labs[at].verb("n1", &["apply", "--wait", "-f", file]).ok();
+            begin.elapsed().as_secs_f64() * 1000.0
+        };
+        let mut times: Vec<f64> = files[at].iter().cycle().take(10).map(apply).collect();
+        times.sort_by(f64::total_cmp);
+        [times[times.len() / 2]]
     })[0]
 }
 

@@ -195,7 +195,7 @@ fn the_checksum_from_a_network_card_stays_right() {
                 bed.n1.run_with(&command, &frame)
             });
             match outcomes.find(|outcome| outcome != "not cached").as_deref() {
-                Some("unsupported") => return println!("SKIPPED: this test needs Linux 6.11"),
+                Some("unsupported") => return println!("SKIPPED: this kernel is older than Linux 6.11"),
                 outcome => assert_eq!(outcome, Some("redirected"), "{target} {kind:?}"),
             }
         }

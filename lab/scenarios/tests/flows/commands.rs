@@ -71,16 +71,42 @@ fn machines_are_reached_through_ssh() {
     // A file that this process has open for writing could not be executed by a child that another thread starts.
     run_command(Command::new("cp").arg(directory.path().join("script")).arg(&ssh)).ok();
     fs::set_permissions(&ssh, fs::Permissions::from_mode(0o755)).unwrap();
-    let mut command = Command::new(bed.lab.programs().join("tartan"));
-    command.env("PATH", std::env::join_paths([directory.path(), bed.lab.programs()]).unwrap());
-    let run = run_command(
-        command.args(["flows", "--port", "7000", "-o", "json", "--ssh", "root@n1", "n1", "n2", "gone"]),
-    );
+    let tartan = |words: &str| {
+        let mut command = Command::new(bed.lab.programs().join("tartan"));
+        command.env("PATH", std::env::join_paths([directory.path(), bed.lab.programs()]).unwrap());
+        run_command(command.args(words.split(' ')))
+    };
+    let run = tartan("flows --port 7000 -o json --ssh root@n1 n1 n2 gone");
     assert_eq!((run.code, lines(&run.stdout)), (3, flows(&bed.lab, &["--port", "7000"])), "{run:?}");
     assert!(
         run.stderr.contains("node gone: ssh: No route to host") && run.stdout.lines().count() == 1,
         "{run:?}"
     );
+
+    // The other commands answer for all hosts, and for a whole lab, in the same way.
+    bed.lab.wait_until_healthy(&["n1", "n2"]);
+    for target in ["--ssh n1 n2".to_owned(), format!("--lab {}", bed.lab.name())] {
+        for verb in ["status", "peers", "endpoints", "routes", "denied", "check connectivity"] {
+            let run = tartan(&format!("{verb} -o json {target}"));
+            let answers = run.json();
+            assert!(
+                run.code == 0 && ["n1", "n2"].iter().all(|node| !answers[node].is_null()),
+                "{verb}: {run:?}"
+            );
+        }
+        assert_eq!(tartan(&format!("peers -o json {target}")).json()["n2"][0]["node"], "n1");
+        for client in ["node:n1 node:n2:22", "node:n2 node:n1:22"] {
+            let run = tartan(&format!("explain {client} {target}"));
+            assert!(run.code == 0 && run.stderr.is_empty(), "{run:?}");
+        }
+    }
+    for verb in ["status", "peers", "ipam", "denied"] {
+        let run = tartan(&format!("{verb} --ssh n1 gone"));
+        assert!(run.code == 3 && run.stderr.contains("gone") && !run.stdout.is_empty(), "{verb}: {run:?}");
+    }
+    assert_eq!(tartan("explain node:n2 node:n1:22 --ssh n1 gone").code, 3);
+    let run = tartan("get clusternetwork --ssh gone n2");
+    assert!(run.code == 0 && run.stderr.contains("only one of the 2 hosts: n2"), "{run:?}");
 }
 
 #[test]

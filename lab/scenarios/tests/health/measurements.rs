@@ -102,7 +102,7 @@ fn uplink_bytes(lab: &Lab) -> f64 {
 fn an_idle_node_sends_little() {
     let lab = up("--preset weave --nodes 3 --pods 0");
     all_work(&lab);
-    // Until the MTU is known, and the losses of the start are measured.
+    // Until the MTU is known, and the losses of the start are measured. Polling would make the agents probe more often.
     sleep(Duration::from_secs(20));
     let (start, before) = (Instant::now(), uplink_bytes(&lab));
     // Long enough for the full-sized probes.

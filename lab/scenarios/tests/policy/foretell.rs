@@ -17,8 +17,8 @@ use tartan_oracle::reference::{Cluster, Flow, one_sided_verdict, protocol_number
 use tartan_scenarios::streams::{Kind, Stream};
 
 use crate::cast::{Cast, draw, play, policies};
-use crate::questions::{self, Question};
 use crate::stage::{Place, Stage};
+use tartan_scenarios::policy_traffic::questions::{self, Question};
 
 /// How many changes there are, unless the variable says otherwise: `cargo xtask soak` runs more.
 const CHANGES: u64 = 10;

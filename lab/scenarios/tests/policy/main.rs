@@ -10,10 +10,7 @@
 
 mod cast;
 mod foretell;
-mod listeners;
-mod messages;
 mod objects;
-mod questions;
 mod random;
 mod stage;
 mod stories;

@@ -16,8 +16,8 @@ use tartan_oracle::generate::{self, CLIENT_PORT};
 use tartan_oracle::reference::{Flow, verdict};
 
 use crate::cast::{Cast, draw, play};
-use crate::questions::{self, Call, Question};
 use crate::stage::Stage;
+use tartan_scenarios::policy_traffic::questions::{self, Call, Question};
 
 /// How many sets there are, unless the variable says otherwise: `cargo xtask soak` runs more.
 const SETS: u64 = 20;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
@@ -19,7 +19,8 @@ use tartan_objects::object::{Object, ObjectKind};
 use tartan_oracle::cases::world::{self, NAMESPACES, NODES, OUTSIDE, SERVED_PORTS};
 use tartan_scenarios::{Lab, run_command};
 
-use crate::listeners::Listeners;
+use tartan_scenarios::policy_traffic::Listeners;
+pub(crate) use tartan_scenarios::policy_traffic::Place;
 
 /// How long an agent may take to answer, and all of them to have something in their kernels.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -28,17 +29,6 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const PODS: [&str; 2] = ["10.244.0.0/16", "fd00:10:244::/56"];
 /// The wire's IPv6, which the lab gives only to nodes that talk in it.
 const WIRE: &str = "fd00:30::";
-
-/// A place that asks and answers.
-pub(crate) struct Place {
-    /// As stories call it.
-    pub(crate) name: String,
-    pub(crate) netns: OwnedFd,
-    /// Where it is asked, by family.
-    addresses: [IpAddr; 2],
-    /// As whom pods of other nodes see it. A node asks by the address of its end of the tunnel.
-    known_as: [IpAddr; 2],
-}
 
 /// Labels of everybody, as objects.
 #[derive(Debug, Clone)]
@@ -54,33 +44,6 @@ pub(crate) struct Stage {
     /// What was applied and is still there, but the pods and namespaces that are always there.
     applied: Vec<(ObjectKind, String)>,
     _listeners: Listeners,
-}
-
-impl Place {
-    pub(crate) fn address(&self, family: Family) -> IpAddr {
-        self.addresses[usize::from(family == Family::Ipv6)]
-    }
-
-    /// Where it is asked, in all families.
-    pub(crate) fn addresses(&self) -> &[IpAddr] {
-        &self.addresses
-    }
-
-    pub(crate) fn known_as(&self, family: Family) -> IpAddr {
-        self.known_as[usize::from(family == Family::Ipv6)]
-    }
-
-    pub(crate) fn is_pod(&self) -> bool {
-        self.name.contains('/')
-    }
-
-    /// The node that it is, or that it runs on; None outside.
-    pub(crate) fn node(&self) -> Option<&'static str> {
-        match self.name.split_once('/') {
-            Some((_, pod)) => Some(world::node_of(pod)),
-            None => NODES.into_iter().find(|node| self.name == format!("node:{node}")),
-        }
-    }
 }
 
 impl Stage {
@@ -249,23 +212,29 @@ fn places(lab: &Lab) -> Vec<Place> {
     let pod = |name: String| {
         let addresses: [IpAddr; 2] = lab.addresses(&name).try_into().expect("one of each family");
         let netns = open(&name.replace('/', "_"));
-        Place { name, netns, addresses, known_as: addresses }
+        Place { name, netns, addresses: addresses.to_vec(), known_as: addresses.to_vec() }
     };
     let mut places: Vec<Place> = world::pods().map(pod).collect();
     for (number, node) in (1..).zip(NODES) {
         let netns = open(node);
         let afar = places.iter().find(|place| place.node() != Some(node));
-        let afar = afar.expect("somebody on another node").addresses;
+        let afar = Family::ALL.map(|family| afar.expect("a place on another node").address(family));
         places.push(Place {
             name: format!("node:{node}"),
             addresses: [format!("172.30.0.{number}"), format!("{WIRE}{number}")]
-                .map(|at| at.parse().unwrap()),
-            known_as: afar.map(|to| netns::run_in(netns.as_fd(), || source(to)).expect("to enter")),
+                .map(|at| at.parse().unwrap())
+                .to_vec(),
+            known_as: afar.map(|to| netns::run_in(netns.as_fd(), || source(to)).expect("to enter")).to_vec(),
             netns,
         });
     }
     let addresses = ["192.0.2.2", "2001:db8:ffff::2"].map(|address| address.parse().unwrap());
-    places.push(Place { name: OUTSIDE.to_owned(), netns: open("outside"), addresses, known_as: addresses });
+    places.push(Place {
+        name: OUTSIDE.to_owned(),
+        netns: open("outside"),
+        addresses: addresses.to_vec(),
+        known_as: addresses.to_vec(),
+    });
     places
 }
 

@@ -3,8 +3,8 @@
 use tartan_model::Family;
 use tartan_oracle::cases::{self, Case, Expectation, Labelled, Probe, Step};
 
-use crate::questions::{self, Call, Question};
 use crate::stage::{Labels, Stage};
+use tartan_scenarios::policy_traffic::questions::{self, Call, Question};
 
 /// What stories about other policies than Kubernetes' own begin with.
 const OF_OTHERS: [&str; 3] = ["calico-", "cnp-", "istio-"];

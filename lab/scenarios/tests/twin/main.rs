@@ -1,4 +1,4 @@
-//! The twin: `Host::act`, on which the laws of plans are proven, and the kernel must agree, step by step; and plans
+//! The twin: `KernelState::apply_step`, on which the laws of plans are proven, and the kernel must agree, step by step; and plans
 //! must lead the kernel where they lead the model.
 //!
 //! `TARTAN_TWIN_CASES` sets how many random cases are tried, `PROPTEST_RNG_SEED` which.
@@ -66,7 +66,7 @@ impl Twins {
     }
 
     fn take(&mut self, step: &Step) -> Result<(), String> {
-        let modelled = self.model.act(step);
+        let modelled = self.model.apply_step(step);
         let done = self.kernel.apply(std::slice::from_ref(step)).pop().unwrap();
         follow(&mut self.kernel, &mut self.observed);
         if let Key::Sysctl(key) = step.key()
@@ -154,7 +154,7 @@ fn keep_next_hops(step: Step, host: &KernelState) -> Step {
         Step::Remove { row: Row::Address(address) } if address.address.address().is_ipv4() => &address.link,
         _ => return step,
     };
-    let shared = host.rows.iter().find(|row| row.is_on(link) && row.on().nth(1).is_some());
+    let shared = host.rows.iter().find(|row| row.is_on(link) && row.links().nth(1).is_some());
     shared.cloned().map_or(step, |row| Step::Remove { row })
 }
 

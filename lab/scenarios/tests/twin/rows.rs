@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::num::NonZeroU8;
 
+use tartan_dataplane::antispoof::{MACS, NODES, SOURCES, TUNNEL_PORTS};
 use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::*;
 use tartan_model::{Cidr, IfName, Mac, Mtu};
@@ -61,20 +62,24 @@ pub(crate) fn row(dice: &mut Dice<'_>, links: &[IfName], pods: NetnsToken) -> Ro
 pub(crate) fn filter(dice: &mut Dice<'_>) -> Row {
     let pod = name("tt00000000000a");
     let table = dice.pick(&TableFamily::ALL).unwrap();
-    let member = match dice.roll(6) {
+    match dice.roll(6) {
         0 => {
             let parts = Some(Parts::default());
-            return Row::Ruleset(Ruleset { intact: true, parts, refuses_plain: dice.roll(2) == 1 });
+            Row::Ruleset(Ruleset {
+                intact: true,
+                parts,
+                refuses_plain: dice.roll(2) == 1,
+                features: Vec::new(),
+            })
         }
-        1 => ElementValue::Source(pod, mac(1 + dice.roll(2)), ip(dice.word(&["10.0.1.5", "10.0.1.6"]))),
-        // A table for ARP knows of nothing else.
-        _ if table == TableFamily::Arp => ElementValue::Source(pod, mac(3), ip("10.0.1.7")),
-        2 => ElementValue::Mac(pod, mac(1 + dice.roll(2))),
-        3 => ElementValue::Source(pod, mac(1), ip(dice.word(&["fd00::5", "fe80::5"]))),
-        4 => ElementValue::Tunnel(Protocol::Udp, 8472 + u16::from(dice.roll(2))),
-        _ => ElementValue::Node(ip(dice.word(&["192.0.2.2", "2001:db8::2"]))),
-    };
-    Row::Element(Element { table, value: member })
+        1 => SOURCES.element(table, (pod, mac(1 + dice.roll(2)), ip(dice.word(&["10.0.1.5", "10.0.1.6"])))),
+        // The table for ARP has no other set.
+        _ if table == TableFamily::Arp => SOURCES.element(table, (pod, mac(3), ip("10.0.1.7"))),
+        2 => MACS.element(table, (pod, mac(1 + dice.roll(2)))),
+        3 => SOURCES.element(table, (pod, mac(1), ip(dice.word(&["fd00::5", "fe80::5"])))),
+        4 => TUNNEL_PORTS.element(table, (Protocol::Udp, 8472 + u16::from(dice.roll(2)))),
+        _ => NODES.element(table, (ip(dice.word(&["192.0.2.2", "2001:db8::2"])),)),
+    }
 }
 
 /// A row that stands on one of these links, or on any if there are none.
@@ -241,7 +246,7 @@ pub(crate) fn route(dice: &mut Dice<'_>, on: IfName) -> Route {
     // Next hops on several links lose a link-local source one by one, which is not modelled.
     let sources = if matches!(kind, RouteKind::Via { .. }) { &sources[..2] } else { &sources };
     let source = (dice.roll(5) < 2).then(|| ip(dice.word(sources)));
-    let metric = if dice.roll(4) == 3 { 8400 } else { Route::usual_metric(dst.family()) };
+    let metric = if dice.roll(4) == 3 { 8400 } else { Route::default_metric(dst.family()) };
     let mtu = (kind != RouteKind::Blackhole && dice.roll(4) == 3).then(|| Mtu::try_from(1300).unwrap());
     Route { dst, metric, kind, source, mtu }
 }

@@ -1,4 +1,4 @@
-//! Random wants that a kernel can have: what `Host::act` takes when it is built from the ground up.
+//! Random wants that a kernel can have: what `KernelState::apply_step` takes when it is built from the ground up.
 
 use tartan_dataplane::*;
 use tartan_model::Mtu;
@@ -42,12 +42,12 @@ fn is_lone(row: &Row) -> bool {
     matches!(row, Row::Address(row) if row.address.length() == 128)
 }
 
-/// A next hop may be refused for a route that is made later (`Host::act` knows when): that depends on the order.
+/// A next hop may be refused for a route that is made later (`KernelState::apply_step` knows when): that depends on the order.
 fn can_come_last(host: &KernelState, route: &Row) -> bool {
     let mut host = host.clone();
-    host.act(&Step::Remove { row: route.clone() }).is_ok() && takes(&mut host, route)
+    host.apply_step(&Step::Remove { row: route.clone() }).is_ok() && takes(&mut host, route)
 }
 
 fn takes(host: &mut KernelState, row: &Row) -> bool {
-    host.rows.get(&row.key()).is_none() && host.act(&Step::Create { row: row.clone() }).is_ok()
+    host.rows.get(&row.key()).is_none() && host.apply_step(&Step::Create { row: row.clone() }).is_ok()
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tartan_api::verb::LeftBlock;
+use tartan_api::verb::ReleasedBlock;
 use tartan_decide::{Claim, Update};
 use tartan_model::{Cidr, NetworkName, NodeId};
 use tartan_store::{BlockKey, EntryKey};
@@ -113,7 +113,7 @@ impl State {
     }
 
     /// Removes all entries of a node, and gives its name back.
-    pub(super) fn withdraw(&mut self, node: &NodeId) -> Vec<LeftBlock> {
+    pub(super) fn withdraw(&mut self, node: &NodeId) -> Vec<ReleasedBlock> {
         let blocks = self.blocks_of(node);
         let endpoints =
             self.entries().keys().filter(|key| matches!(key, EntryKey::Endpoint(id, _) if id == node));
@@ -122,7 +122,7 @@ impl State {
             self.remove(&key);
         }
         self.release_name(node);
-        blocks.into_iter().map(|BlockKey { network, block }| LeftBlock { network, block }).collect()
+        blocks.into_iter().map(|BlockKey { network, block }| ReleasedBlock { network, block }).collect()
     }
 
     pub(super) fn begin_barrier(&mut self) -> BarrierId {

@@ -1,11 +1,11 @@
 //! The cluster as one agent reaches it.
 
 use tartan_api::rpc::{Failure, FailureCode};
-use tartan_api::verb::{Action, Left};
+use tartan_api::verb::{Action, LeaveResult};
 use tartan_decide::Update;
 use tartan_model::NodeId;
 use tartan_objects::object::{Object, ObjectKind};
-use tartand::cluster::{ClusterBackend, ClusterCommand, KnownNodes, Members, Removal};
+use tartand::cluster::{ClusterBackend, ClusterCommand, KnownNodes, Members, RemoveNodeError};
 
 use super::MemoryCluster;
 use super::state::{Reachability, Write};
@@ -96,8 +96,8 @@ impl ClusterBackend for Connection {
         Err(failure(FailureCode::NotSettled, &format!("{late} nodes have not everything in the kernel")))
     }
 
-    fn remove_node(&self, node: &str, known: KnownNodes) -> Result<Left, Removal> {
-        self.check_reachable().map_err(Removal::Refused)?;
+    fn remove_node(&self, node: &str, known: KnownNodes) -> Result<LeaveResult, RemoveNodeError> {
+        self.check_reachable().map_err(RemoveNodeError::Refused)?;
         let mut state = self.cluster.state();
         let named = state.entries().values().find_map(|update| match update {
             Update::Node(id, Some(found)) if found.name.as_str() == node || id.to_string() == node => {
@@ -106,16 +106,17 @@ impl ClusterBackend for Connection {
             _ => None,
         });
         let id = named.or_else(|| known.nodes.into_keys().next());
-        let id =
-            id.ok_or_else(|| Removal::Refused(failure(FailureCode::NotFound, "there is no such node")))?;
+        let id = id.ok_or_else(|| {
+            RemoveNodeError::Refused(failure(FailureCode::NotFound, "there is no such node"))
+        })?;
         if id == self.node {
-            return Err(Removal::This);
+            return Err(RemoveNodeError::LocalNode);
         }
         if state.living().contains(&id) {
-            return Err(Removal::Refused(failure(FailureCode::InUse, "the node's agent is alive")));
+            return Err(RemoveNodeError::Refused(failure(FailureCode::InUse, "the node's agent is alive")));
         }
         let blocks = state.withdraw(&id);
-        Ok(Left { node: node.into(), blocks, pods: Vec::new(), store: None, stays: Vec::new() })
+        Ok(LeaveResult { node: node.into(), blocks, pods: Vec::new(), store: None, stays: Vec::new() })
     }
 }
 

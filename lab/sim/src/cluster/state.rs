@@ -234,7 +234,7 @@ impl State {
     /// What follows the entries of a listing.
     fn report_listed(&mut self, node: &NodeId, remembered: Option<String>, lost: Vec<OwnEntry>) {
         self.report(node, ClusterEvent::Available);
-        self.report(node, ClusterEvent::Remembered(remembered));
+        self.report(node, ClusterEvent::LostEntries(remembered));
         for entry in lost {
             self.report(node, ClusterEvent::Lost(entry));
         }
@@ -272,7 +272,7 @@ impl State {
             let Some(agent) = self.agents.get_mut(&node) else { continue };
             let count = agent.remembered.len();
             if std::mem::replace(&mut agent.reported, count) != count {
-                self.report(&node, ClusterEvent::Remembered(summary(count)));
+                self.report(&node, ClusterEvent::LostEntries(summary(count)));
             }
         }
     }

@@ -68,7 +68,7 @@ impl FakeKernel {
                 _ => None,
             });
             state.foreign.extend(links);
-            state.rows.retain(|row| row.on().chain(name_of(row)).any(|link| link == interface));
+            state.rows.retain(|row| row.links().chain(name_of(row)).any(|link| link == interface));
         }
         state
     }
@@ -110,7 +110,7 @@ fn notifications(before: &KernelState, now: &KernelState) -> KernelEvents {
         .chain(links.cloned().map(Key::Link))
         .map(Notice::Gone)
         .chain(foreign.map(|(name, link)| Notice::Foreign(name.clone(), *link)))
-        .chain(now.rows.missing_from(&before.rows).cloned().map(Notice::Is));
+        .chain(now.rows.missing_from(&before.rows).cloned().map(Notice::Present));
     KernelEvents { rows: rows.collect(), routes_stale, ..KernelEvents::default() }
 }
 

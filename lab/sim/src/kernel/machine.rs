@@ -98,7 +98,7 @@ impl Machine {
         let Some(state) = self.namespaces.get_mut(netns) else { return };
         if let Some(row) = state.rows.get(key).cloned() {
             self.version += 1;
-            state.act(&Step::Remove { row }).expect("whatever is there can be removed");
+            state.apply_step(&Step::Remove { row }).expect("whatever is there can be removed");
         }
         if let Key::Link(link) = key
             && *netns == self.own
@@ -145,7 +145,7 @@ impl Machine {
             Step::Create { row: Row::Link(link) } if link.peer.is_some() => {
                 self.create_veth(netns, link, peer.ok_or(StepError::NoNamespace)?)?;
             }
-            _ => self.namespaces.get_mut(netns).ok_or(StepError::NoNamespace)?.act(step)?,
+            _ => self.namespaces.get_mut(netns).ok_or(StepError::NoNamespace)?.apply_step(step)?,
         }
         if matches!(step, Step::Remove { row: Row::Link(_) }) {
             self.remove_single_ends();
@@ -161,7 +161,7 @@ impl Machine {
             return Err(StepError::Exists);
         }
         let host = self.namespaces.get_mut(netns).ok_or(StepError::NoNamespace)?;
-        host.act(&Step::Create { row: Row::Link(link.clone()) })?;
+        host.apply_step(&Step::Create { row: Row::Link(link.clone()) })?;
         let other = Link {
             name: peer.name.clone(),
             kind: LinkKind::Veth,

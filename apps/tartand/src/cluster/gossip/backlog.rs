@@ -1,7 +1,7 @@
-//! Writes that the disk has refused so far.
+//! Buffers mesh database writes that have failed, for example because the disk is full.
 //!
-//! The records among them are copied to the run folder, which is in memory. An agent that restarts while the disk is still full
-//! therefore keeps enforcing the policies that it has confirmed.
+//! Buffered mesh records are also copied to the run directory, which is in memory. An agent that restarts while the
+//! disk is still full therefore keeps enforcing the policies that it has confirmed.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use tartan_gossip::SAVED_RECORDS;
 
-/// An entry to write, or to delete.
+/// A database key with its new value, or with `None` to delete the key.
 pub(super) type Entry = (String, Option<Vec<u8>>);
 
 /// The latest unwritten value of each key.
@@ -17,25 +17,25 @@ pub(super) struct Backlog {
     copy: PathBuf,
     entries: BTreeMap<String, Option<Vec<u8>>>,
     is_durable: bool,
-    /// The copy lacks records, as it could not be written either.
+    /// True if writing the fallback file also failed, so some records exist only in this process.
     is_volatile: bool,
 }
 
 impl Backlog {
-    /// Takes over what an earlier agent has left in the file `copy`.
+    /// Loads the unwritten records that the previous agent left in the file `copy`.
     pub(super) fn resume(copy: PathBuf) -> Backlog {
         let entries = fs::read(&copy).ok().and_then(|text| serde_json::from_slice(&text).ok());
         Backlog { copy, entries: entries.unwrap_or_default(), is_durable: false, is_volatile: false }
     }
 
-    /// The waiting entries followed by these, and whether any of them has to survive a loss of power.
+    /// Returns the buffered entries merged with `entries`, and whether any of them must survive a power loss.
     pub(super) fn with(&self, entries: &[Entry], is_durable: bool) -> (Vec<Entry>, bool) {
         let mut all = self.entries.clone();
         all.extend(entries.iter().cloned());
         (all.into_iter().collect(), self.is_durable || is_durable)
     }
 
-    /// Keeps entries for a later attempt.
+    /// Buffers entries for the next write attempt, and copies the mesh records to a fallback file.
     pub(super) fn add(&mut self, entries: &[Entry], is_durable: bool) {
         self.entries.extend(entries.iter().cloned());
         self.is_durable |= is_durable;
@@ -48,15 +48,15 @@ impl Backlog {
         self.is_volatile = fs::write(&new, text).and_then(|()| fs::rename(&new, &self.copy)).is_err();
     }
 
-    /// Whether a restart of the agent would lose records.
+    /// Returns true if an agent restart would lose records.
     pub(super) fn is_volatile(&self) -> bool {
         self.is_volatile
     }
 
-    /// Forgets the waiting entries: they are on the disk, or no longer wanted.
+    /// Discards the buffered entries, after they were written or have become obsolete.
     pub(super) fn clear(&mut self) {
         if !self.entries.is_empty() {
-            // The copy does not exist if no record was waiting.
+            // The file does not exist if no mesh record was buffered.
             let _ = fs::remove_file(&self.copy);
         }
         self.entries.clear();

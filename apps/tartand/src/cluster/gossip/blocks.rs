@@ -1,6 +1,8 @@
-//! The numbers that a mesh gives out, as address blocks: number `k` stands for block `k` of every pool of every network.
+//! Maps the block numbers that a mesh allocates to address blocks. Number `k` stands for block `k` of every pool of
+//! every network.
 //!
-//! A pool with fewer blocks uses the numbers below their count, a larger one only its first [`NUMBERS`] blocks.
+//! A pool with fewer than [`NUMBERS`] blocks uses only the lower numbers. A larger pool uses only its first [`NUMBERS`]
+//! blocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,16 +15,15 @@ use tartan_objects::endpoint::PublishedEndpoint;
 use tartan_objects::object::{ObjectKey, ObjectKind, ObjectType};
 use tartan_store::{BLOCKS, BlockKey, EntryKey, Owner};
 
-/// The pools of all networks.
 #[derive(Debug, Default)]
 pub(super) struct Pools {
     networks: BTreeMap<NetworkName, Vec<Pool>>,
-    /// Those of IPPools, which take the place of a network's own.
+    /// The pools defined by IPPool objects, which replace a network's own pools.
     objects: BTreeMap<Name, Pool>,
 }
 
 impl Pools {
-    /// Notes what a record says about pools.
+    /// Applies an update if it changes a network or an IPPool.
     pub(super) fn note(&mut self, update: &Update) {
         match update {
             Update::Network(name, network) => {
@@ -39,19 +40,19 @@ impl Pools {
         }
     }
 
-    /// The pool that a block of a network is from.
+    /// Returns the network's pool that contains `block`.
     pub(super) fn of(&self, network: &NetworkName, block: &Cidr) -> Option<&Pool> {
         self.all(network)?.find(|pool| pool.has_block(block))
     }
 
-    /// The block that an address of a network is in, and its number.
+    /// Returns the network's block that contains `address`, and that block's number.
     pub(super) fn block_at(&self, network: &NetworkName, address: IpAddr) -> Option<(Cidr, u16)> {
         let pool = self.all(network)?.find(|pool| pool.cidr().contains(address))?;
         let block = Cidr::containing(address, pool.block_size())?;
         Some((block, number_of(pool, &block)?))
     }
 
-    /// The number of the block that an address of a network is in.
+    /// Returns the number of the network's block that contains `address`.
     pub(super) fn number_at(&self, network: &NetworkName, address: IpAddr) -> Option<u16> {
         self.block_at(network, address).map(|(_, number)| number)
     }
@@ -61,24 +62,24 @@ impl Pools {
     }
 }
 
-/// The number of a block of a pool; None if no node is given it.
+/// Returns the number of a block in the pool, or `None` if the block is outside the range that a mesh allocates.
 pub(super) fn number_of(pool: &Pool, block: &Cidr) -> Option<u16> {
     let host_bits = u32::from(pool.family().bits() - pool.block_size());
     let number = pool.cidr().position(block.first())?.checked_shr(host_bits)?;
     u16::try_from(number).ok().filter(|number| *number < numbers_of(pool))
 }
 
-/// How many numbers stand for blocks of a pool.
+/// Returns how many of the pool's blocks a mesh can allocate.
 pub(super) fn numbers_of(pool: &Pool) -> u16 {
     u16::try_from(pool.blocks()).unwrap_or(NUMBERS).min(NUMBERS)
 }
 
-/// The block of a pool that a number stands for.
+/// Returns the pool's block with this number.
 pub(super) fn block_of(pool: &Pool, number: u16) -> Option<Cidr> {
     pool.cidr().part(pool.block_size(), number.into())
 }
 
-/// The blocks that a node uses.
+/// Returns the blocks whose records name `node` as the owner.
 pub(super) fn used_by(mesh: &Mesh, node: NodeId) -> BTreeSet<(NetworkName, Cidr)> {
     let own = mesh.records(BLOCKS).filter(|(_, value)| Owner::read(value) == Some(node));
     own.filter_map(|(key, _)| match EntryKey::parse(key)? {
@@ -88,14 +89,14 @@ pub(super) fn used_by(mesh: &Mesh, node: NodeId) -> BTreeSet<(NetworkName, Cidr)
     .collect()
 }
 
-/// The owner of a block, as its record says.
+/// Returns the owner named in the block's record.
 pub(super) fn owner_of(mesh: &Mesh, network: &NetworkName, block: Cidr) -> Option<NodeId> {
     let key = EntryKey::block(network, block).to_string();
     let mut found = mesh.records(&key).filter(|(found, _)| *found == key);
     found.next().and_then(|(_, value)| Owner::read(value))
 }
 
-/// The addresses of a node's pods, each with its network.
+/// Returns the addresses of a node's pods, each with its network.
 pub(super) fn pods_of(mesh: &Mesh, node: NodeId) -> Vec<(NetworkName, IpAddr)> {
     let prefix = EntryKey::endpoints_of(node);
     let endpoints = mesh.records(&prefix).filter_map(|(_, value)| serde_json::from_slice(value).ok());
@@ -105,8 +106,8 @@ pub(super) fn pods_of(mesh: &Mesh, node: NodeId) -> Vec<(NetworkName, IpAddr)> {
     addresses.collect()
 }
 
-/// The number that a node should ask for to serve a claim: that of the block where its pods have addresses already, else one
-/// that it uses for another family or network, else that of the claimed block.
+/// Chooses the block number to request for a claim. If local pods already have addresses in the claimed block, this is
+/// that block's number. Otherwise a number that the node already holds for another family or network is preferred.
 pub(super) fn wanted_number(
     claim: &Claim,
     pool: &Pool,
@@ -154,7 +155,7 @@ mod tests {
             ("10.33.1.0/24", Some(257)),
             ("10.47.255.0/24", Some(4095)),
             ("fd00:32:0:101::/64", Some(257)),
-            // The pool has 65,536 blocks.
+            // The pool has 65,536 blocks, but a mesh allocates only the first 4,096.
             ("fd00:32:0:1000::/64", None),
         ] {
             let (network, block) = block(text);

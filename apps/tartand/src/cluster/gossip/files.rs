@@ -1,7 +1,8 @@
-//! What a node keeps of its mesh: its records and its part of the address ranges in `mesh.db`, the secret in `mesh.key`.
+//! This node's saved mesh state. `mesh.db` holds the records and the allocation of address blocks, and `mesh.key` holds
+//! the mesh secret.
 //!
-//! In the run folder, which is gone with the machine's memory, stands how far the database was. An older one was put back since,
-//! or the machine has started again, and then not all of it may be true any more.
+//! A file in the run directory, which a reboot clears, records the database's latest revision. This detects a reboot or
+//! a database restored from a backup, after which the saved state may be out of date.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -25,10 +26,9 @@ const DATABASE: &str = "mesh.db";
 const SECRET: &str = "mesh.key";
 const PROGRESS: &str = "mesh";
 const BACKLOG: &str = "unsaved";
-/// The entry of a mesh that has let this node in, until the node has begun there.
+/// Database key of a [`SavedAdmission`]. The entry is needed only until the node has saved state in the new mesh.
 const ADMISSION: &str = "admission";
 
-/// The files.
 pub(super) struct Files {
     database: Sqlite,
     place: PathBuf,
@@ -38,37 +38,34 @@ pub(super) struct Files {
     boot: Option<String>,
 }
 
-/// How far the database was in this boot.
+/// The database's revision after the latest durable write, and the boot in which that write happened.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Progress {
     boot: Option<String>,
     revision: u64,
 }
 
-/// A mesh that has let this node in.
+/// The saved result of a successful handshake: the data that this node needs to join a mesh.
 #[derive(Serialize, Deserialize)]
 pub(super) struct SavedAdmission {
     pub(super) charter: Charter,
-    /// The member that did.
+    /// The address of the member that admitted this node.
     pub(super) contact: SocketAddr,
     pub(super) secret: [u8; 32],
 }
 
-/// How this node begins.
-pub(super) enum Beginning {
-    /// It goes on in its mesh, which has this secret.
+/// The node's mesh membership at startup, according to its files.
+pub(super) enum SavedState {
+    /// The node is already a member. Holds its saved state and the mesh secret.
     Member(Start, Secret),
-    /// A mesh has let it in.
+    /// A member has admitted the node, but the node has no saved state in that mesh yet.
     Admitted(SavedAdmission),
-    /// It is in no mesh.
-    Nowhere,
+    /// The node belongs to no mesh.
+    NoMesh,
 }
 
 impl Files {
-    /// Opens the files, and makes those that are missing. `boot` is the kernel's id of this boot.
-    ///
-    /// # Errors
-    /// When the database cannot be used.
+    /// Opens the database, creating it and the run directory if they are missing. `boot` is the kernel's boot ID.
     pub(super) fn open(state_dir: &Path, run_dir: &Path, boot: Option<String>) -> anyhow::Result<Files> {
         let made = DirBuilder::new().recursive(true).mode(0o755).create(run_dir);
         made.with_context(|| format!("cannot create the directory {}", run_dir.display()))?;
@@ -83,44 +80,41 @@ impl Files {
         })
     }
 
-    /// The path of the database, for people.
+    /// Returns the database's path, for error messages.
     pub(super) fn place(&self) -> String {
         self.place.display().to_string()
     }
 
-    /// What an earlier agent has left.
-    ///
-    /// # Errors
-    /// When it cannot be read.
-    pub(super) fn read(&self) -> anyhow::Result<Beginning> {
+    /// Reads the state that the previous agent saved.
+    pub(super) fn read(&self) -> anyhow::Result<SavedState> {
         let listing = self.database.list("").context("cannot read this node's mesh state")?;
         let mut entries: Vec<(String, Vec<u8>)> =
             listing.entries.into_iter().map(|entry| (entry.key, entry.value)).collect();
         let admission = entries.extract_if(.., |(key, _)| key == ADMISSION).next();
         if entries.is_empty() {
             self.backlog.borrow_mut().clear();
-            let Some((_, value)) = admission else { return Ok(Beginning::Nowhere) };
+            let Some((_, value)) = admission else { return Ok(SavedState::NoMesh) };
             let admission =
                 serde_json::from_slice(&value).context("cannot read the saved mesh join request")?;
-            return Ok(Beginning::Admitted(admission));
+            return Ok(SavedState::Admitted(admission));
         }
         if admission.is_some() {
-            // It has begun there. If the disk is full, the entry is ignored again at the next start.
+            // The node has joined, so the admission is obsolete. If deleting it fails, the next start tries again.
             let _ = self.write(&[(ADMISSION.into(), None)], false);
         }
         let Some(secret) = self.secret()? else {
             warn!("{} is missing: this node joins its mesh again", self.secret.display());
             self.forget()?;
-            return Ok(Beginning::Nowhere);
+            return Ok(SavedState::NoMesh);
         };
         let is_same_boot = self.is_same_boot(listing.revision.0);
         let mut entries: BTreeMap<_, _> = entries.into_iter().map(|(key, it)| (key, Some(it))).collect();
         entries.extend(self.backlog.borrow().with(&[], false).0);
         let entries = entries.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
-        Ok(Beginning::Member(Start::Resume { entries, is_same_boot }, secret))
+        Ok(SavedState::Member(Start::Resume { entries, is_same_boot }, secret))
     }
 
-    /// Whether the database is as the last agent of this boot has left it, or newer.
+    /// Returns true if the machine has not rebooted and the database is not older than the previous agent left it.
     fn is_same_boot(&self, revision: u64) -> bool {
         let text = fs::read(&self.progress).ok();
         let progress = text.and_then(|text| serde_json::from_slice::<Progress>(&text).ok());
@@ -128,10 +122,10 @@ impl Files {
         self.boot.is_some() && progress.is_some_and(is_current)
     }
 
-    /// Writes entries. If they have to be `durable`, they survive a loss of power when this returns.
+    /// Writes entries to the database. If `is_durable` is true, they survive a power loss once this returns.
     ///
     /// # Errors
-    /// When the disk does not take them. The next call then writes them, too.
+    /// Fails if the disk write fails. The entries are then kept, and the next call writes them too.
     pub(super) fn save(&self, entries: &[Entry], is_durable: bool) -> Result<(), StoreError> {
         let mut backlog = self.backlog.borrow_mut();
         let (all, is_any_durable) = backlog.with(entries, is_durable);
@@ -143,7 +137,7 @@ impl Files {
         written
     }
 
-    /// Adds entries to those that the next [`Files::save`] writes. Returns false if a restart of the agent would lose records.
+    /// Queues entries for the next [`Files::save`]. Returns false if an agent restart would lose records.
     pub(super) fn defer(&self, entries: &[Entry], is_durable: bool) -> bool {
         let mut backlog = self.backlog.borrow_mut();
         backlog.add(entries, is_durable);
@@ -182,33 +176,24 @@ impl Files {
         }
     }
 
-    /// Keeps the secret of a mesh.
-    ///
-    /// # Errors
-    /// When the disk does not take it.
-    pub(super) fn keep_secret(&self, secret: &Secret) -> anyhow::Result<()> {
+    /// Writes the mesh secret to `mesh.key`, readable only by its owner.
+    pub(super) fn save_secret(&self, secret: &Secret) -> anyhow::Result<()> {
         tartan_files::replace(&self.secret, secret.as_slice(), 0o600)
             .with_context(|| format!("cannot write {}", self.secret.display()))
     }
 
-    /// Forgets everything of an earlier mesh, and keeps which one this node begins in: both or neither.
-    ///
-    /// # Errors
-    /// When the disk does not take it.
+    /// Atomically replaces all state of the previous mesh with the admission to a new mesh.
     pub(super) fn move_to(&self, admission: &SavedAdmission) -> anyhow::Result<()> {
-        let mut entries = self.all_gone()?;
+        let mut entries = self.deletions_of_all_keys()?;
         entries.push((ADMISSION.into(), Some(serde_json::to_vec(admission)?)));
         self.write(&entries, true).context("cannot save the mesh join request")?;
         self.backlog.borrow_mut().clear();
         Ok(())
     }
 
-    /// Forgets the mesh.
-    ///
-    /// # Errors
-    /// When the disk does not take it.
+    /// Deletes all saved mesh state, including the secret.
     pub(super) fn forget(&self) -> anyhow::Result<()> {
-        self.write(&self.all_gone()?, true).context("cannot remove this node's mesh state")?;
+        self.write(&self.deletions_of_all_keys()?, true).context("cannot remove this node's mesh state")?;
         self.backlog.borrow_mut().clear();
         match fs::remove_file(&self.secret) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
@@ -218,7 +203,7 @@ impl Files {
         }
     }
 
-    fn all_gone(&self) -> anyhow::Result<Vec<Entry>> {
+    fn deletions_of_all_keys(&self) -> anyhow::Result<Vec<Entry>> {
         let listing = self.database.list("").context("cannot read this node's mesh state")?;
         Ok(listing.entries.into_iter().map(|entry| (entry.key, None)).collect())
     }
@@ -236,10 +221,10 @@ mod tests {
         Files::open(folder.path(), folder.path(), Some(boot.into())).unwrap()
     }
 
-    /// Whether the files were left in this boot, and how many entries they have.
+    /// Returns `is_same_boot` and the number of saved entries, or `None` if the files hold no membership.
     fn resumed(files: &Files) -> Option<(bool, usize)> {
         match files.read().unwrap() {
-            Beginning::Member(Start::Resume { entries, is_same_boot }, _) => {
+            SavedState::Member(Start::Resume { entries, is_same_boot }, _) => {
                 Some((is_same_boot, entries.len()))
             }
             _ => None,
@@ -251,16 +236,16 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_of_the_agent_is_told_from_one_of_the_machine_and_from_an_older_disk() {
+    fn agent_restart_is_distinguished_from_reboot_and_restored_database() {
         let folder = tempfile::tempdir().unwrap();
         let files = open(&folder, "a");
-        assert!(matches!(files.read().unwrap(), Beginning::Nowhere));
-        files.keep_secret(&Secret::new([2; 32])).unwrap();
+        assert!(matches!(files.read().unwrap(), SavedState::NoMesh));
+        files.save_secret(&Secret::new([2; 32])).unwrap();
         files.save(&[entry("ring")], true).unwrap();
         files.save(&[entry("record/node/1")], false).unwrap();
         assert_eq!(resumed(&open(&folder, "a")), Some((true, 2)));
         assert_eq!(resumed(&open(&folder, "b")), Some((false, 2)));
-        // The database of before the last two writes is put back.
+        // Simulate a restore from a backup: the database is two revisions older than the progress file says.
         let progress = folder.path().join(PROGRESS);
         let before: Progress = serde_json::from_slice(&fs::read(&progress).unwrap()).unwrap();
         let later = Progress { revision: before.revision + 2, ..before };
@@ -277,14 +262,14 @@ mod tests {
         let contact = "192.0.2.1:8474".parse().unwrap();
         let admission = SavedAdmission { charter: charter.clone(), contact, secret: [2; 32] };
         files.move_to(&admission).unwrap();
-        let Beginning::Admitted(found) = open(&folder, "a").read().unwrap() else { panic!("not admitted") };
+        let SavedState::Admitted(found) = open(&folder, "a").read().unwrap() else { panic!("not admitted") };
         assert_eq!((found.charter, found.contact, found.secret), (charter, contact, [2; 32]));
-        files.keep_secret(&Secret::new(found.secret)).unwrap();
+        files.save_secret(&Secret::new(found.secret)).unwrap();
         let mode = fs::metadata(folder.path().join(SECRET)).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         files.save(&[entry("ring")], true).unwrap();
         assert_eq!(resumed(&files), Some((true, 1)));
-        assert_eq!(files.database.list("").unwrap().entries.len(), 1, "the admission is over");
+        assert_eq!(files.database.list("").unwrap().entries.len(), 1, "the admission entry is deleted");
     }
 
     #[test]
@@ -292,7 +277,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let files = open(&folder, "a");
         files.save(&[entry("ring")], true).unwrap();
-        assert!(matches!(files.read().unwrap(), Beginning::Nowhere));
+        assert!(matches!(files.read().unwrap(), SavedState::NoMesh));
         assert!(files.database.list("").unwrap().entries.is_empty());
     }
 }

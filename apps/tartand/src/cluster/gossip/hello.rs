@@ -1,31 +1,30 @@
-//! What nodes say before they share a key: who they are, and which mesh they are in.
+//! The unencrypted messages that nodes exchange before they share a key. They identify the sender and its mesh.
 //!
-//! A hello is longer than its answer, so that nobody can have this node flood a third one.
+//! A hello is padded to be longer than its answer, so that it cannot be used for an amplification attack.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tartan_gossip::{Charter, MeshId};
 use tartan_model::{NodeId, PublicKey};
 
-/// The first byte of each kind of message. Handshakes begin with [`tartan_handshake::FIRST_BYTE`].
+/// The first byte of each message type. Handshake messages begin with [`tartan_handshake::FIRST_BYTE`].
 pub(super) const SEALED: u8 = 1;
 pub(super) const HELLO: u8 = 2;
 pub(super) const WELCOME: u8 = 3;
-/// The version of gossip.
 const VERSION: u8 = 1;
-/// The length of a hello: more than any answer has, whose founder may have a name of 253 bytes.
+/// The padded length of a hello, in bytes. It exceeds that of any [`Welcome`], even one with a 253-byte founder name.
 const LENGTH: usize = 384;
 
-/// A node asks who is there.
+/// A request for the receiver's identity and mesh.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Hello {
     node: [u8; 16],
     key: [u8; 32],
-    /// The mesh that it is in, if it is in one.
+    /// The sender's mesh, if it is in one.
     pub(super) mesh: Option<MeshId>,
 }
 
-/// A member's answer.
+/// A mesh member's answer to a [`Hello`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Welcome {
     node: [u8; 16],
@@ -33,10 +32,10 @@ pub(super) struct Welcome {
     pub(super) charter: Charter,
 }
 
-/// Why a message is not understood.
+/// The reason why a message cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Strange {
-    /// It is of another version of gossip.
+pub(super) enum DecodeError {
+    /// The message uses this other version of the gossip protocol.
     Version(u8),
     Malformed,
 }
@@ -52,12 +51,11 @@ impl Hello {
         bytes
     }
 
-    /// Reads a whole message.
-    pub(super) fn decode(message: &[u8]) -> Result<Hello, Strange> {
-        if message.len() == LENGTH { decode(message) } else { Err(Strange::Malformed) }
+    /// Decodes a hello, including its type and version bytes. Rejects a hello that is not padded to the full length.
+    pub(super) fn decode(message: &[u8]) -> Result<Hello, DecodeError> {
+        if message.len() == LENGTH { decode(message) } else { Err(DecodeError::Malformed) }
     }
 
-    /// The node that asks, and its key.
     pub(super) fn sender(&self) -> (NodeId, PublicKey) {
         (NodeId::from_bytes(self.node), PublicKey::from_bytes(self.key))
     }
@@ -72,28 +70,27 @@ impl Welcome {
         encode(WELCOME, self)
     }
 
-    /// Reads a whole message.
-    pub(super) fn decode(message: &[u8]) -> Result<Welcome, Strange> {
+    /// Decodes a welcome, including its type and version bytes.
+    pub(super) fn decode(message: &[u8]) -> Result<Welcome, DecodeError> {
         decode(message)
     }
 
-    /// The member, and its key.
     pub(super) fn sender(&self) -> (NodeId, PublicKey) {
         (NodeId::from_bytes(self.node), PublicKey::from_bytes(self.key))
     }
 }
 
 fn encode(kind: u8, message: &impl Serialize) -> Vec<u8> {
-    // Numbers and texts become bytes without fail.
+    // Serializing numbers and strings cannot fail.
     let body = postcard::to_stdvec(message).unwrap_or_default();
     [[kind, VERSION].as_slice(), &body].concat()
 }
 
-fn decode<T: DeserializeOwned>(message: &[u8]) -> Result<T, Strange> {
+fn decode<T: DeserializeOwned>(message: &[u8]) -> Result<T, DecodeError> {
     match message {
-        [_, VERSION, body @ ..] => postcard::from_bytes(body).map_err(|_| Strange::Malformed),
-        [_, version, ..] => Err(Strange::Version(*version)),
-        _ => Err(Strange::Malformed),
+        [_, VERSION, body @ ..] => postcard::from_bytes(body).map_err(|_| DecodeError::Malformed),
+        [_, version, ..] => Err(DecodeError::Version(*version)),
+        _ => Err(DecodeError::Malformed),
     }
 }
 
@@ -105,7 +102,7 @@ mod tests {
     const KEY: PublicKey = PublicKey::from_bytes([2; 32]);
 
     #[test]
-    fn an_answer_is_read_as_it_was_written_and_shorter_than_the_question() {
+    fn messages_round_trip_and_a_welcome_is_shorter_than_a_hello() {
         let founder = vec!["a".repeat(63); 4].join(".").get(..253).unwrap().parse().unwrap();
         let charter = Charter { id: MeshId([3; 16]), founder, founded_ms: u64::MAX };
         let hello = Hello::new(NODE, KEY, Some(charter.id));
@@ -117,13 +114,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_hello_is_refused() {
+    fn malformed_messages_and_other_versions_are_rejected() {
         let hello = Hello::new(NODE, KEY, None).encode();
-        assert_eq!(Hello::decode(&hello[..LENGTH - 1]), Err(Strange::Malformed));
+        assert_eq!(Hello::decode(&hello[..LENGTH - 1]), Err(DecodeError::Malformed));
         let mut other = hello.clone();
         other[1] = 2;
-        assert_eq!(Hello::decode(&other), Err(Strange::Version(2)));
-        assert_eq!(Welcome::decode(&[WELCOME, VERSION, 0]), Err(Strange::Malformed));
-        assert_eq!(Welcome::decode(&[]), Err(Strange::Malformed));
+        assert_eq!(Hello::decode(&other), Err(DecodeError::Version(2)));
+        assert_eq!(Welcome::decode(&[WELCOME, VERSION, 0]), Err(DecodeError::Malformed));
+        assert_eq!(Welcome::decode(&[]), Err(DecodeError::Malformed));
     }
 }

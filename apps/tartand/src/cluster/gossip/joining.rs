@@ -1,6 +1,7 @@
-//! Finding a mesh: asks other nodes which mesh they are in, and shakes hands with one member to get the mesh's secret.
+//! Finds a mesh to join: sends hellos to other nodes to learn which mesh they are in, and performs a handshake with one
+//! member to obtain the mesh secret.
 //!
-//! A node that is in a mesh goes on to ask: others may have founded one of their own.
+//! A node that is already in a mesh keeps sending hellos, because its peers may have created a separate mesh.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,24 +13,24 @@ use tartan_handshake::{Engine, Failure, Identity, Moment, PasswordKeys};
 use tartan_model::NodeId;
 use zeroize::Zeroizing;
 
-use crate::cluster::gossip::admission::{Datagram, Secret, engine, letter_key, peer, settle};
-use crate::cluster::gossip::hello::{Hello, Strange, Welcome};
+use crate::cluster::gossip::admission::{Datagram, Secret, drain_outputs, engine, peer, secret_wrapping_key};
+use crate::cluster::gossip::hello::{DecodeError, Hello, Welcome};
 
-/// How often a node is asked: while this one wants to join a mesh, and otherwise.
-const EAGER: Duration = Duration::from_secs(1);
-const CALM: Duration = Duration::from_secs(10);
-/// How many nodes are asked at most that a person has named, and how many others.
-const MOST_NAMED: usize = 64;
-const MOST_OTHERS: usize = 32;
-/// How long a handshake may take, the letter with the secret included, and how long its node rests if it fails.
-const PATIENCE: Duration = Duration::from_secs(5);
-const REST: Duration = Duration::from_secs(5);
-/// How long an answer tells how a node is.
-const FRESH: Duration = Duration::from_secs(30);
-/// How long the older of two meshes with one node each waits for the other to give way.
-const COURTESY: Duration = Duration::from_secs(5);
+/// Interval between hellos to a contact: short while this node is joining a mesh, and long otherwise.
+const JOINING_HELLO_INTERVAL: Duration = Duration::from_secs(1);
+const IDLE_HELLO_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum numbers of contacts that the user has specified, and of contacts that were discovered.
+const MAX_NAMED_CONTACTS: usize = 64;
+const MAX_DISCOVERED_CONTACTS: usize = 32;
+/// Timeout for a handshake including delivery of the secret, and the delay before a failed contact is tried again.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// How long a contact's answer is considered current.
+const ANSWER_VALIDITY: Duration = Duration::from_secs(30);
+/// When two single-node meshes meet, how long the older one waits for the younger one to join it.
+const MERGE_DELAY: Duration = Duration::from_secs(5);
 
-/// Asks other nodes, and shakes hands with one at a time.
+/// Sends hellos to other nodes, and performs a handshake with one of them at a time.
 pub(super) struct Joiner {
     node: NodeId,
     identity: Identity,
@@ -37,28 +38,28 @@ pub(super) struct Joiner {
     attempt: Option<Attempt>,
 }
 
-/// A node that is asked.
+/// A node to which this node sends hellos.
 #[derive(Default)]
 struct Contact {
-    /// A person has named it. Others only sent something that this node could not open: they are asked once, and again as long
-    /// as they answer.
+    /// True if the user specified this contact. Other contacts were discovered by a message that this node could not
+    /// decrypt. They get one hello, and further hellos only while they answer.
     is_named: bool,
     was_asked: bool,
     ask_at: Moment,
     answer: Option<Answer>,
-    /// Why the last handshake with it failed, and when the next one may begin.
+    /// The reason why the last handshake with this contact failed, and the earliest time for the next one.
     failure: Option<(Failure, Moment)>,
 }
 
-/// What a node has answered.
+/// A contact's latest answer to a hello.
 struct Answer {
-    meeting: Result<Welcome, Strange>,
-    /// When the first answer of this kind came, and the last.
+    meeting: Result<Welcome, DecodeError>,
+    /// The times at which this same answer was first and last received.
     since: Moment,
     last: Moment,
 }
 
-/// A handshake with a member.
+/// A handshake in progress with a mesh member.
 struct Attempt {
     contact: SocketAddr,
     member: NodeId,
@@ -67,7 +68,7 @@ struct Attempt {
     until: Moment,
 }
 
-/// A member that has not let this node in.
+/// A failed handshake with a mesh member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Refusal {
     contact: SocketAddr,
@@ -75,10 +76,10 @@ pub(super) struct Refusal {
     at: Moment,
 }
 
-/// A mesh that has let this node in.
+/// The result of a successful handshake: the data that this node needs to join the mesh.
 pub(super) struct Admitted {
     pub(super) charter: Charter,
-    /// The member that did.
+    /// The address of the member that admitted this node.
     pub(super) contact: SocketAddr,
     pub(super) secret: Secret,
 }
@@ -88,25 +89,25 @@ impl Joiner {
         Joiner { node, identity, contacts: BTreeMap::new(), attempt: None }
     }
 
-    /// Asks these nodes from now on, as a person has named them.
-    pub(super) fn ask(&mut self, addresses: impl IntoIterator<Item = SocketAddr>) {
+    /// Adds contacts that the user has specified.
+    pub(super) fn add_contacts(&mut self, addresses: impl IntoIterator<Item = SocketAddr>) {
         for address in addresses {
-            if self.count(true) < MOST_NAMED {
+            if self.count(true) < MAX_NAMED_CONTACTS {
                 self.contacts.entry(address).or_default().is_named = true;
             }
         }
     }
 
-    /// Asks these nodes at once, also those whose handshake has just failed: the person may have mended the cause.
-    pub(super) fn ask_again(&mut self, addresses: &[SocketAddr]) {
-        self.ask(addresses.iter().copied());
-        let meant = self.contacts.iter_mut().filter(|(address, _)| addresses.contains(address));
-        meant.for_each(|(_, contact)| (contact.failure, contact.ask_at) = (None, Moment::ZERO));
+    /// Schedules an immediate hello to these addresses and clears their failures: the user may have fixed the cause.
+    pub(super) fn retry_contacts(&mut self, addresses: &[SocketAddr]) {
+        self.add_contacts(addresses.iter().copied());
+        let selected = self.contacts.iter_mut().filter(|(address, _)| addresses.contains(address));
+        selected.for_each(|(_, contact)| (contact.failure, contact.ask_at) = (None, Moment::ZERO));
     }
 
-    /// Asks a node that has sent something which this one cannot open: it may be in another mesh.
-    pub(super) fn wonder(&mut self, address: SocketAddr) {
-        if self.count(false) < MOST_OTHERS {
+    /// Adds the sender of a message that this node could not decrypt as a contact, because it may be in another mesh.
+    pub(super) fn add_discovered_contact(&mut self, address: SocketAddr) {
+        if self.count(false) < MAX_DISCOVERED_CONTACTS {
             self.contacts.entry(address).or_default();
         }
     }
@@ -115,8 +116,13 @@ impl Joiner {
         self.contacts.values().filter(|contact| contact.is_named == is_named).count()
     }
 
-    /// Takes in an answer; returns false if this node has not asked for it.
-    pub(super) fn hear(&mut self, from: SocketAddr, meeting: Result<Welcome, Strange>, now: Moment) -> bool {
+    /// Records an answer to a hello. Returns false if this node sent no hello to `from`.
+    pub(super) fn record_answer(
+        &mut self,
+        from: SocketAddr,
+        meeting: Result<Welcome, DecodeError>,
+        now: Moment,
+    ) -> bool {
         let Some(contact) = self.contacts.get_mut(&from).filter(|contact| contact.was_asked) else {
             return false;
         };
@@ -126,8 +132,8 @@ impl Joiner {
         true
     }
 
-    /// Returns the nodes that turned out to be in this mesh, which need not be asked any more.
-    pub(super) fn take_met(&mut self, mesh: MeshId) -> Vec<SocketAddr> {
+    /// Removes and returns the contacts that answered that they are in `mesh`. They need no more hellos.
+    pub(super) fn take_members_of(&mut self, mesh: MeshId) -> Vec<SocketAddr> {
         let is_met = |_: &SocketAddr, contact: &mut Contact| {
             let meeting = contact.answer.as_ref().map(|answer| &answer.meeting);
             matches!(meeting, Some(Ok(welcome)) if welcome.charter.id == mesh)
@@ -135,18 +141,20 @@ impl Joiner {
         self.contacts.extract_if(.., is_met).map(|(address, _)| address).collect()
     }
 
-    /// What nodes have answered lately.
-    pub(super) fn meetings(
+    /// Returns each contact's recent answer, if it has one.
+    pub(super) fn recent_answers(
         &self,
         now: Moment,
-    ) -> impl Iterator<Item = (SocketAddr, Result<&Welcome, Strange>)> {
+    ) -> impl Iterator<Item = (SocketAddr, Result<&Welcome, DecodeError>)> {
         let answers = self.contacts.iter().filter_map(|(to, contact)| Some((to, contact.answer.as_ref()?)));
         let fresh = answers.filter(move |(_, answer)| answer.is_fresh(now));
         fresh.map(|(address, answer)| (*address, answer.meeting.as_ref().map_err(|strange| *strange)))
     }
 
-    /// A member to shake hands with now. Without a mesh (`own`) that is any. Otherwise the own one has to give way: because a
-    /// person wants that for one of `leaves`, or because it has no other node. Of two such meshes the younger gives way first.
+    /// Selects a member to start a handshake with. A node without a mesh (`own` is `None`) accepts any member.
+    ///
+    /// Otherwise the node must abandon its mesh. It does so only if the member is in `leaves`, which the user
+    /// requested, or if it is the mesh's only node. If two single-node meshes meet, the younger one is abandoned first.
     pub(super) fn choose(
         &self,
         own: Option<(&Charter, bool)>,
@@ -162,22 +170,22 @@ impl Joiner {
             Some(_) if leaves.contains(address) => true,
             Some((own, may_give_way)) => {
                 let is_younger = (own.founded_ms, own.id) > (other.founded_ms, other.id);
-                may_give_way && (is_younger || now >= since + COURTESY)
+                may_give_way && (is_younger || now >= since + MERGE_DELAY)
             }
         };
         let member = |(address, contact): (&SocketAddr, &Contact)| {
             let answer = contact.answer.as_ref().filter(|answer| answer.is_fresh(now))?;
             let welcome = answer.meeting.as_ref().ok()?;
-            let rests = contact.failure.is_some_and(|(_, until)| now < until);
-            let is_ready = !rests && gives_way(address, &welcome.charter, answer.since);
+            let is_backing_off = contact.failure.is_some_and(|(_, until)| now < until);
+            let is_ready = !is_backing_off && gives_way(address, &welcome.charter, answer.since);
             is_ready.then(|| (contact.failure.is_some(), *address, welcome.clone()))
         };
-        // Rather one that has not failed.
+        // Prefer a contact with which no handshake has failed.
         let best = self.contacts.iter().filter_map(member).min_by_key(|(has_failed, ..)| *has_failed);
         best.map(|(_, address, welcome)| (address, welcome))
     }
 
-    /// Begins a handshake with a member. The seed has to be random.
+    /// Starts a handshake with a member. `seed` must be random.
     pub(super) fn begin(
         &mut self,
         (contact, welcome): (SocketAddr, Welcome),
@@ -188,11 +196,11 @@ impl Joiner {
         let ((member, key), charter) = (welcome.sender(), welcome.charter);
         if let Some(mut engine) = engine(self.node, &self.identity, charter.id, passwords, seed, now) {
             engine.set_peer(member, Some(peer(Some(contact), key)), now);
-            self.attempt = Some(Attempt { contact, member, charter, engine, until: now + PATIENCE });
+            self.attempt = Some(Attempt { contact, member, charter, engine, until: now + HANDSHAKE_TIMEOUT });
         }
     }
 
-    /// Takes in a datagram of a handshake; returns false if this node has begun none with its sender.
+    /// Handles a handshake datagram. Returns false if this node has no handshake in progress with the sender.
     pub(super) fn receive(&mut self, from: SocketAddr, datagram: &[u8], now: Moment) -> bool {
         let Some(attempt) = self.attempt.as_mut().filter(|attempt| attempt.contact == from) else {
             return false;
@@ -201,33 +209,37 @@ impl Joiner {
         true
     }
 
-    /// Opens the letter with the secret, which ends the handshake.
+    /// Decrypts the message that carries the mesh secret, which completes the handshake.
     pub(super) fn open(&mut self, letter: &[u8]) -> Option<Admitted> {
         let attempt = self.attempt.as_ref()?;
         let protection = attempt.engine.protection(&attempt.member);
         let agreements = [protection.send, protection.accept].into_iter().flatten();
         let keys: Vec<Secret> =
-            agreements.map(|agreement| letter_key(&agreement.keys.receive.sleeve)).collect();
+            agreements.map(|agreement| secret_wrapping_key(&agreement.keys.receive.sleeve)).collect();
         if keys.is_empty() {
             return None;
         }
-        // It seals nothing, which is what the seed is for.
+        // A zero seed is safe: the seed is used only for encryption, and this `Sealer` only decrypts.
         let secret = Zeroizing::new(Sealer::new(keys, [0; 32]).open(letter)?);
         let secret = Secret::new(secret.as_slice().try_into().ok()?);
         let Attempt { contact, charter, .. } = self.attempt.take()?;
         Some(Admitted { charter, contact, secret })
     }
 
-    /// Does what is due, and returns what is to be sent. `mesh` is the one that this node is in.
+    /// Runs expired timers and returns the datagrams to send. `mesh` is this node's current mesh, if any.
     pub(super) fn advance(&mut self, mesh: Option<MeshId>, now: Moment) -> Vec<Datagram> {
-        let mut datagrams = self.shake_hands(now);
+        let mut datagrams = self.advance_handshake(now);
         self.contacts.retain(|_, contact| {
             let answers = contact.answer.as_ref().is_some_and(|answer| answer.is_fresh(now));
             contact.is_named || answers || !contact.was_asked || now < contact.ask_at
         });
         let hello = Hello::new(self.node, self.identity.public(), mesh).encode();
-        // A member that is asked again sends its letter again.
-        let pause = if mesh.is_none() || self.attempt.is_some() { EAGER } else { CALM };
+        // Send hellos often during a handshake too: each hello makes the member resend the encrypted secret.
+        let pause = if mesh.is_none() || self.attempt.is_some() {
+            JOINING_HELLO_INTERVAL
+        } else {
+            IDLE_HELLO_INTERVAL
+        };
         for (address, contact) in &mut self.contacts {
             if now >= contact.ask_at {
                 (contact.was_asked, contact.ask_at) = (true, now + pause);
@@ -237,24 +249,24 @@ impl Joiner {
         datagrams
     }
 
-    fn shake_hands(&mut self, now: Moment) -> Vec<Datagram> {
+    fn advance_handshake(&mut self, now: Moment) -> Vec<Datagram> {
         let Some(attempt) = &mut self.attempt else { return Vec::new() };
         if attempt.engine.due(now).is_some_and(|due| due <= now) {
             attempt.engine.tick(now);
         }
-        let (datagrams, _) = settle(&mut attempt.engine, now);
+        let (datagrams, _) = drain_outputs(&mut attempt.engine, now);
         let failure = attempt.engine.report().find_map(|report| report.failure);
         let failure = failure.or((now >= attempt.until).then_some(Failure::NoAnswer));
         if let Some(failure) = failure {
             if let Some(contact) = self.contacts.get_mut(&attempt.contact) {
-                contact.failure = Some((failure, now + REST));
+                contact.failure = Some((failure, now + RETRY_DELAY));
             }
             self.attempt = None;
         }
         datagrams
     }
 
-    /// When [`Joiner::advance`] is due.
+    /// Returns the time at which [`Joiner::advance`] must next be called.
     pub(super) fn due(&self, now: Moment) -> Option<Moment> {
         let hellos = self.contacts.values().map(|contact| contact.ask_at).min();
         let attempt = self.attempt.as_ref();
@@ -262,16 +274,20 @@ impl Joiner {
         [hellos, handshake, attempt.map(|attempt| attempt.until)].into_iter().flatten().min()
     }
 
-    /// The last handshake with one of these members that failed lately.
-    pub(super) fn refusal(&self, is_meant: impl Fn(&SocketAddr) -> bool, now: Moment) -> Option<Refusal> {
-        self.contacts.iter().filter(|(address, _)| is_meant(address)).find_map(|(address, contact)| {
-            let (reason, until) = contact.failure.filter(|(_, until)| now < *until + FRESH)?;
-            Some(Refusal { contact: *address, reason, at: until.saturating_sub(REST) })
+    /// Returns a recent handshake failure with any contact whose address passes the filter.
+    pub(super) fn refusal(
+        &self,
+        matches_address: impl Fn(&SocketAddr) -> bool,
+        now: Moment,
+    ) -> Option<Refusal> {
+        self.contacts.iter().filter(|(address, _)| matches_address(address)).find_map(|(address, contact)| {
+            let (reason, until) = contact.failure.filter(|(_, until)| now < *until + ANSWER_VALIDITY)?;
+            Some(Refusal { contact: *address, reason, at: until.saturating_sub(RETRY_DELAY) })
         })
     }
 
-    /// Whether the next handshake will not let this node in either: since a moment, members have refused its password, and the
-    /// others of these do not answer.
+    /// Returns true if retrying is pointless: after the time `since`, at least one of `contacts` has rejected this
+    /// node's password, and the rest have not answered.
     pub(super) fn is_hopeless(&self, contacts: &[SocketAddr], since: Moment, now: Moment) -> bool {
         let refuses = |contact: &SocketAddr| {
             let refusal = self.refusal(|address| address == contact, now);
@@ -279,13 +295,13 @@ impl Joiner {
         };
         let is_silent = |contact: &SocketAddr| {
             let answer = self.contacts.get(contact).and_then(|contact| contact.answer.as_ref());
-            now >= since + PATIENCE && answer.is_none_or(|answer| answer.last < since)
+            now >= since + HANDSHAKE_TIMEOUT && answer.is_none_or(|answer| answer.last < since)
         };
         contacts.iter().any(refuses) && contacts.iter().all(|contact| refuses(contact) || is_silent(contact))
     }
 
-    /// Why this node is in no mesh yet.
-    pub(super) fn obstacle(&self, now: Moment) -> String {
+    /// Returns a message that explains why this node has not joined a mesh yet.
+    pub(super) fn wait_reason(&self, now: Moment) -> String {
         match self.refusal(|_| true, now) {
             Some(refusal) => refusal.to_string(),
             None if self.contacts.is_empty() => {
@@ -319,7 +335,7 @@ impl fmt::Display for Refusal {
 
 impl Answer {
     fn is_fresh(&self, now: Moment) -> bool {
-        now < self.last + FRESH
+        now < self.last + ANSWER_VALIDITY
     }
 }
 
@@ -352,13 +368,13 @@ mod tests {
         PasswordKeys::derive(&file, &MESH.to_string().parse().unwrap()).unwrap()
     }
 
-    /// A newcomer, and the member that it asks.
+    /// A joining node and the mesh member that it contacts.
     struct Pair {
         joiner: Joiner,
         passwords: PasswordKeys,
         admission: Admission,
         welcome: Welcome,
-        /// The first letters get lost.
+        /// The number of messages with the encrypted secret that the test still has to drop.
         lost_letters: usize,
         now: Moment,
     }
@@ -370,7 +386,7 @@ mod tests {
             let now = Moment::from_secs(1);
             let engine = engine(node(1), &member, MESH, passwords(of_member), [1; 32], now).unwrap();
             let mut joiner = Joiner::new(node(2), newcomer);
-            joiner.ask([address(1)]);
+            joiner.add_contacts([address(1)]);
             Pair {
                 joiner,
                 passwords: passwords(of_newcomer),
@@ -381,7 +397,7 @@ mod tests {
             }
         }
 
-        /// Lets them talk for some seconds, or until the newcomer is admitted.
+        /// Exchanges messages for `seconds` of simulated time, or until the joining node is admitted.
         fn run(&mut self, seconds: u64) -> Option<Admitted> {
             let end = self.now + Duration::from_secs(seconds);
             while self.now < end {
@@ -398,8 +414,8 @@ mod tests {
                     }
                     let (newcomer, key) = Hello::decode(&datagram).unwrap().sender();
                     assert!(self.admission.expect(address(2), newcomer, key, self.now));
-                    assert!(self.joiner.hear(address(1), Ok(self.welcome.clone()), self.now));
-                    letters.extend(self.admission.letter(&newcomer));
+                    assert!(self.joiner.record_answer(address(1), Ok(self.welcome.clone()), self.now));
+                    letters.extend(self.admission.sealed_secret(&newcomer));
                 }
                 for (to, datagram) in self.admission.advance(self.now) {
                     assert_eq!(to, address(2));
@@ -431,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newcomer_with_another_password_does_not() {
+    fn a_newcomer_with_a_wrong_password_is_not_admitted() {
         let mut pair = Pair::new(b"battery staple", b"correct horse");
         let is_hopeless = |pair: &Pair, contacts: &[u8], since| {
             let contacts: Vec<SocketAddr> = contacts.iter().map(|number| address(*number)).collect();
@@ -440,21 +456,21 @@ mod tests {
         assert!(!is_hopeless(&pair, &[1], Moment::ZERO));
         assert!(pair.run(10).is_none());
         assert!(is_hopeless(&pair, &[1], Moment::ZERO));
-        assert!(!is_hopeless(&pair, &[1], pair.now + STEP), "the person may have mended the cause since");
-        assert!(is_hopeless(&pair, &[1, 2], Moment::ZERO), "the other one is silent");
+        assert!(!is_hopeless(&pair, &[1], pair.now + STEP), "the user may have fixed the cause");
+        assert!(is_hopeless(&pair, &[1, 2], Moment::ZERO), "the second contact does not answer");
         let just_now = pair.joiner.refusal(|_| true, pair.now).unwrap().at;
-        assert!(!is_hopeless(&pair, &[1, 2], just_now), "the other one may let it in yet");
+        assert!(!is_hopeless(&pair, &[1, 2], just_now), "the second contact may still answer");
         assert!(!is_hopeless(&pair, &[2], Moment::ZERO) && !is_hopeless(&pair, &[], Moment::ZERO));
-        // Names are looked up again and again.
-        pair.joiner.ask([address(1)]);
-        let obstacle = pair.joiner.obstacle(pair.now);
+        // The worker adds the configured peers again after each DNS lookup. That must not clear the failure.
+        pair.joiner.add_contacts([address(1)]);
+        let obstacle = pair.joiner.wait_reason(pair.now);
         assert!(obstacle.contains("wrong password"), "{obstacle}");
-        pair.joiner.ask_again(&[address(1)]);
+        pair.joiner.retry_contacts(&[address(1)]);
         assert!(pair.joiner.refusal(|_| true, pair.now).is_none());
     }
 
     #[test]
-    fn only_so_many_newcomers_are_expected_and_only_for_a_while() {
+    fn pending_newcomers_are_limited_and_expire() {
         let mut admission = Pair::new(b"a", b"a").admission;
         let key = Identity::new([3; 32]).public();
         let mut expect = |number, now| admission.expect(address(3), node(number), key, now);
@@ -465,40 +481,43 @@ mod tests {
     }
 
     #[test]
-    fn the_younger_of_two_meshes_with_one_node_gives_way_first() {
+    fn the_younger_of_two_single_node_meshes_is_abandoned_first() {
         let mut joiner = Joiner::new(node(2), Identity::new([2; 32]));
-        joiner.ask([address(1)]);
+        joiner.add_contacts([address(1)]);
         joiner.advance(Some(MESH), Moment::ZERO);
         let other = Welcome::new(node(1), Identity::new([1; 32]).public(), charter(MeshId([8; 16]), 5));
-        assert!(!joiner.hear(address(3), Ok(other.clone()), Moment::ZERO), "it was not asked");
-        assert!(joiner.hear(address(1), Ok(other), Moment::ZERO));
+        assert!(
+            !joiner.record_answer(address(3), Ok(other.clone()), Moment::ZERO),
+            "no hello was sent there"
+        );
+        assert!(joiner.record_answer(address(1), Ok(other), Moment::ZERO));
         let gives_way = |founded_ms, may_give_way, leaves: &[SocketAddr], now| {
             let own = charter(MESH, founded_ms);
             joiner.choose(Some((&own, may_give_way)), leaves, now).is_some()
         };
         assert!(gives_way(6, true, &[], Moment::ZERO));
         assert!(!gives_way(4, true, &[], Moment::ZERO));
-        assert!(gives_way(4, true, &[], COURTESY), "the other one did not");
-        assert!(!gives_way(6, false, &[], COURTESY), "it has other nodes");
-        assert!(gives_way(4, false, &[address(1)], Moment::ZERO), "a person wants it");
-        assert!(joiner.take_met(MESH).is_empty());
-        assert_eq!(joiner.take_met(MeshId([8; 16])), [address(1)]);
+        assert!(gives_way(4, true, &[], MERGE_DELAY), "the younger mesh did not join in time");
+        assert!(!gives_way(6, false, &[], MERGE_DELAY), "the mesh has other nodes");
+        assert!(gives_way(4, false, &[address(1)], Moment::ZERO), "the user asked for it");
+        assert!(joiner.take_members_of(MESH).is_empty());
+        assert_eq!(joiner.take_members_of(MeshId([8; 16])), [address(1)]);
     }
 
     #[test]
-    fn a_node_that_a_person_names_again_is_asked_at_once() {
+    fn retrying_a_contact_sends_a_hello_immediately() {
         let mut joiner = Joiner::new(node(2), Identity::new([2; 32]));
-        joiner.ask([address(1)]);
+        joiner.add_contacts([address(1)]);
         assert_eq!(joiner.advance(Some(MESH), Moment::ZERO).len(), 1);
         assert!(joiner.advance(Some(MESH), STEP).is_empty());
-        joiner.ask_again(&[address(1)]);
+        joiner.retry_contacts(&[address(1)]);
         assert_eq!(joiner.advance(Some(MESH), STEP).len(), 1);
     }
 
     #[test]
-    fn a_node_that_nobody_has_named_is_asked_once_unless_it_answers() {
+    fn a_discovered_contact_gets_one_hello_unless_it_answers() {
         let mut joiner = Joiner::new(node(2), Identity::new([2; 32]));
-        joiner.wonder(address(1));
+        joiner.add_discovered_contact(address(1));
         let mut asked = |seconds| joiner.advance(Some(MESH), Moment::from_secs(seconds)).len();
         assert_eq!([0, 10, 20].map(&mut asked), [1, 0, 0]);
     }

@@ -1,14 +1,16 @@
-//! This node's part in a mesh: does what the agent wants of the cluster, and what the mesh wants done, in its order.
+//! This node's membership in a mesh: passes the agent's commands to the mesh state machine, and executes the state
+//! machine's outputs in order.
 //!
-//! Nothing is sent before the disk has what it depends on. While the disk refuses writes, the node keeps receiving and enforcing
-//! objects from memory, but accepts no new ones and hands out no address blocks.
+//! A message is sent only after the state that it depends on is on disk. While disk writes fail, the node still
+//! receives objects and enforces them from memory, but it accepts no new objects from users and allocates no address
+//! blocks.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use tartan_api::rpc::{Failure, FailureCode};
-use tartan_api::verb::{Left, LeftBlock};
+use tartan_api::verb::{LeaveResult, ReleasedBlock};
 use tartan_decide::{Claim, Loan, Update};
 use tartan_gossip::{Answer, Input, Mesh, Moment, Now, Output, Refusal, Sealer, published_addresses};
 use tartan_io_gossip::Sockets;
@@ -29,18 +31,18 @@ use crate::cluster::{BarrierId, ClusterCommand, ClusterEvent, EventSink, LeaveDe
 use crate::reply::{Reply, failure};
 use crate::state::unix_millis;
 
-/// How long until something is tried again that another node has refused.
-const PAUSE: Duration = Duration::from_millis(500);
-/// Owns blocks that no node has.
-const NOBODY: NodeId = NodeId::from_bytes([0; 16]);
+/// Delay before the agent retries a block claim or an address loan that was refused.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Placeholder owner for a block that this node may not use and that has no other known owner.
+const UNKNOWN_OWNER: NodeId = NodeId::from_bytes([0; 16]);
 
-/// A member of a mesh.
+/// This node's state as a member of a mesh.
 pub(super) struct Member {
     node: NodeId,
-    /// Where agents receive gossip.
+    /// The port on which agents receive gossip.
     port: u16,
     mesh: Mesh,
-    /// None as long as there is no password: then nothing is sent.
+    /// Encrypts and decrypts gossip. `None` while there is no password, in which case nothing is sent.
     sealer: Option<Sealer>,
     steps: VecDeque<Step>,
     outage: Option<Outage<Step>>,
@@ -48,50 +50,50 @@ pub(super) struct Member {
     last_ticket: u64,
     pools: Pools,
     nat: OwnNat,
-    /// The addresses of own pods in blocks of others, as the mesh was told.
+    /// The local pods' addresses in other nodes' blocks, with the block numbers, as last passed to the mesh.
     guests: BTreeSet<(u16, IpAddr)>,
-    /// Records that are not understood, by key.
+    /// The error message for each object record that cannot be parsed, by key.
     unreadable: BTreeMap<String, String>,
-    /// The mesh has reported everything.
+    /// True once the mesh has reported all existing records.
     is_synced: bool,
     delayed: Vec<(Moment, ClusterEvent)>,
     has_left: bool,
 }
 
-/// Something to do.
+/// A queued action. Steps run in order, except that some are held back while disk writes fail.
 #[allow(clippy::large_enum_variant, reason = "few wait at a time")]
 enum Step {
     Output(Output),
     Report(ClusterEvent),
-    /// Tells somebody that everything before is on the disk.
-    Tell(Box<dyn FnOnce() + Send>),
+    /// A callback that runs once all earlier writes are on disk.
+    Callback(Box<dyn FnOnce() + Send>),
 }
 
-/// What an answer of the mesh is for.
+/// A pending request to the mesh, with the data needed to handle its answer.
 enum Waiting {
     Claim(Claim),
     Loan(Loan),
-    /// This node has the block and number of a wanted address, and does not use them yet.
+    /// A claim for the block of an address that a pod requests. This node holds the block but does not use it yet.
     Unused(Loan, Cidr, u16),
-    Forget(Left, Reply<Left>),
+    Forget(LeaveResult, Reply<LeaveResult>),
     Barrier(Reply<Unconfirmed>),
-    Leave(Vec<LeftBlock>),
+    Leave(Vec<ReleasedBlock>),
 }
 
-/// What a member acts on.
-pub(super) struct Outside<'a> {
+/// The sockets, files and event sink through which a [`Member`] does its I/O.
+pub(super) struct MemberIo<'a> {
     pub(super) sockets: &'a mut Sockets,
     pub(super) files: &'a Files,
     pub(super) events: &'a EventSink,
 }
 
-/// The time as the mesh wants it.
+/// Combines a monotonic time with the current wall-clock time. The mesh needs both.
 pub(super) fn clock(moment: Moment) -> Now {
     Now { moment, wall_ms: unix_millis() }
 }
 
 impl Member {
-    /// Takes part in a mesh.
+    /// Creates the member, and restores its NAT state from the node record that it last published.
     pub(super) fn new(node: NodeId, port: u16, mut mesh: Mesh, now: Moment) -> Member {
         let published = mesh.record(&EntryKey::Node(node).to_string());
         let published = published.and_then(|value| serde_json::from_slice::<Node>(value).ok());
@@ -121,17 +123,18 @@ impl Member {
         &self.mesh
     }
 
-    /// Seals and opens gossip by these keys from now on.
+    /// Replaces the keys that encrypt and decrypt gossip.
     pub(super) fn set_sealer(&mut self, sealer: Sealer) {
         self.sealer = Some(sealer);
     }
 
-    /// Whether this node is out of the mesh, and the agent knows it.
+    /// Returns true if this node has left the mesh and the agent has been notified.
     pub(super) fn has_left(&self) -> bool {
         self.has_left && self.steps.is_empty() && self.outage.is_none()
     }
 
-    /// Takes in a sealed message; returns false if this node cannot open it.
+    /// Decrypts and handles a gossip message. Returns false if none of this node's keys decrypts it. Without keys,
+    /// drops the message and returns true.
     pub(super) fn receive(&mut self, from: SocketAddr, sealed: &[u8], now: Moment) -> bool {
         let Some(sealer) = &self.sealer else { return true };
         let Some(message) = sealer.open(sealed) else { return false };
@@ -148,9 +151,9 @@ impl Member {
         self.steps.extend(self.mesh.take_outputs().into_iter().map(Step::Output));
     }
 
-    /// Tells somebody something once everything that was done so far is on the disk.
-    pub(super) fn tell_afterwards(&mut self, tell: impl FnOnce() + Send + 'static) {
-        self.steps.push_back(Step::Tell(Box::new(tell)));
+    /// Queues a callback that runs once all changes made so far are on disk.
+    pub(super) fn after_saving(&mut self, callback: impl FnOnce() + Send + 'static) {
+        self.steps.push_back(Step::Callback(Box::new(callback)));
     }
 
     fn report(&mut self, event: ClusterEvent) {
@@ -167,7 +170,7 @@ impl Member {
         self.last_ticket
     }
 
-    /// When [`Member::advance`] is due.
+    /// Returns the time at which [`Member::advance`] must next be called.
     pub(super) fn due(&self) -> Option<Moment> {
         let delayed = self.delayed.iter().map(|(at, _)| *at).min();
         [self.mesh.deadline(), self.outage.as_ref().map(|outage| outage.retry_at), delayed]
@@ -176,15 +179,16 @@ impl Member {
             .min()
     }
 
-    /// Does what is due, and everything that follows.
-    pub(super) fn advance(&mut self, outside: &mut Outside<'_>, now: Moment) {
+    /// Runs expired timers, and then the queued actions.
+    pub(super) fn advance(&mut self, outside: &mut MemberIo<'_>, now: Moment) {
         if self.mesh.deadline().is_some_and(|at| at <= now) {
             self.mesh.tick(clock(now));
             self.take_outputs();
         }
         let due: Vec<_> = self.delayed.extract_if(.., |(at, _)| *at <= now).collect();
         due.into_iter().for_each(|(_, event)| self.report(event));
-        if let Some(mut ended) = self.outage.take_if(|outage| outage.ends(outside.files, outside.events, now))
+        if let Some(mut ended) =
+            self.outage.take_if(|outage| outage.retry(outside.files, outside.events, now))
         {
             ended.held.append(&mut self.steps);
             self.steps = ended.held;
@@ -201,48 +205,48 @@ impl Member {
                 Step::Report(event) => {
                     outside.events.put(event);
                 }
-                Step::Tell(tell) => tell(),
-                Step::Output(output) => self.carry_out(output, outside, now),
+                Step::Callback(callback) => callback(),
+                Step::Output(output) => self.execute(output, outside, now),
             }
         }
     }
 
-    /// Whether a step has to wait until everything before it is on the disk.
+    /// Returns true if the step must wait until all earlier writes are on disk.
     fn needs_disk(&self, step: &Step) -> bool {
         match step {
             Step::Output(Output::Answered { ticket, .. }) => {
                 !matches!(self.waiting.get(ticket), Some(Waiting::Barrier(_)))
             }
-            // Block records must not overtake the held answers about the same blocks.
+            // A block record must not be reported before a held-back answer that concerns the same block.
             Step::Output(Output::Record(key, _)) => {
                 let is_holding = self.outage.as_ref().is_some_and(|outage| !outage.held.is_empty());
                 is_holding && matches!(EntryKey::parse(key), Some(EntryKey::Block(..)))
             }
             Step::Output(Output::LoanAsked { .. } | Output::LoanEnded { .. }) => true,
             Step::Output(_) | Step::Report(ClusterEvent::Update(Update::Nat(_))) => false,
-            Step::Report(_) | Step::Tell(_) => true,
+            Step::Report(_) | Step::Callback(_) => true,
         }
     }
 
-    fn save(&mut self, entries: &[Entry], is_durable: bool, outside: &Outside<'_>, now: Moment) {
+    fn save(&mut self, entries: &[Entry], is_durable: bool, outside: &MemberIo<'_>, now: Moment) {
         if let Some(outage) = &mut self.outage {
             return outage.defer(entries, is_durable, outside.files);
         }
-        self.outage = Outage::of_saving(entries, is_durable, outside.files, outside.events, now);
+        self.outage = Outage::try_save(entries, is_durable, outside.files, outside.events, now);
         if self.outage.is_some() {
             self.mesh.set_disk_failing(true);
-            // The mesh wrote these before it knew. Any message may get lost.
+            // Drop the messages that were queued before the write failed. The protocol tolerates message loss.
             self.steps.retain(|step| !matches!(step, Step::Output(Output::Send(..) | Output::Offer(..))));
         }
     }
 
-    /// Refuses to change an object while the change could not be stored.
+    /// Fails while disk writes fail, so that the caller can reject an object change that could not be saved.
     pub(super) fn check_disk(&self) -> Result<(), Failure> {
         self.outage.as_ref().map_or(Ok(()), |outage| Err(failure(FailureCode::Store, outage.error.as_str())))
     }
 
-    /// Does what the mesh wants done.
-    fn carry_out(&mut self, output: Output, outside: &mut Outside<'_>, now: Moment) {
+    /// Executes one output of the mesh state machine.
+    fn execute(&mut self, output: Output, outside: &mut MemberIo<'_>, now: Moment) {
         match output {
             Output::Save { entries, is_durable } => self.save(&entries, is_durable, outside, now),
             Output::Send(to, message) => {
@@ -268,7 +272,7 @@ impl Member {
                 outside.events.put(ClusterEvent::NameLost(reason));
             }
             Output::LoanAsked { loan, network, address } => {
-                outside.events.put(ClusterEvent::LoanAsked(loan, Loan { network, address }));
+                outside.events.put(ClusterEvent::LoanRequested(loan, Loan { network, address }));
             }
             Output::LoanEnded { network, address } => {
                 let ended = Update::LoanEnded(Loan { network, address });
@@ -281,7 +285,7 @@ impl Member {
         }
     }
 
-    /// Reports a record. One that is not understood takes nothing away: its previous state stays known.
+    /// Reports a changed record to the agent. If the record cannot be parsed, the agent keeps its previous value.
     fn note_record(&mut self, key: &str, value: Option<&[u8]>, events: &EventSink) {
         let Some(parsed) = EntryKey::parse(key) else { return };
         let (is_object, before) = (matches!(parsed, EntryKey::Object(_)), self.unreadable.remove(key));
@@ -303,7 +307,7 @@ impl Member {
         }
     }
 
-    /// A node that cannot read a network does not know all that is wanted.
+    /// Reports unparsable objects. `Synced` is withheld while any exist, because the desired state is then incomplete.
     fn report_sync_state(&self, events: &EventSink) {
         events.put(ClusterEvent::Unreadable(self.unreadable.values().cloned().collect()));
         if self.unreadable.is_empty() {
@@ -311,13 +315,13 @@ impl Member {
         }
     }
 
-    /// Does what the agent wants.
+    /// Executes a command from the agent.
     pub(super) fn command(&mut self, command: ClusterCommand, now: Moment) {
         match command {
             ClusterCommand::PublishNode(node) => self.publish_node(&node, now),
             ClusterCommand::PublishEndpoint(key, endpoint) => {
                 self.put(&EntryKey::Endpoint(self.node, key), Some(encode(&endpoint)), now);
-                self.note_guests(now);
+                self.sync_borrowed_addresses(now);
             }
             ClusterCommand::WithdrawEndpoint(key) => self.withdraw_endpoint(key, now),
             ClusterCommand::ClaimBlock(claim) => self.claim(claim, now),
@@ -336,7 +340,7 @@ impl Member {
         }
     }
 
-    /// Writes a record, unless the mesh has it as it is: the same again would wake every node for nothing.
+    /// Writes a record only if its value has changed, because each write is sent to every node.
     fn put(&mut self, key: &EntryKey, value: Option<Vec<u8>>, now: Moment) {
         let key = key.to_string();
         if self.mesh.record(&key) != value.as_deref() {
@@ -351,13 +355,13 @@ impl Member {
         self.put(&EntryKey::Node(node.id), Some(encode(&node)), now);
     }
 
-    /// Forgets NAT that other members no longer report.
+    /// Removes the NAT addresses that other members no longer report.
     pub(super) fn expire_nat(&mut self, now: Moment) {
         let is_alone = self.mesh.hears_nobody();
         self.change_nat(|nat| nat.expire(is_alone, now));
     }
 
-    /// Tells the agent about a change, which then publishes the node again.
+    /// Applies `change` to the NAT state. If the result differs, notifies the agent, which publishes the node again.
     fn change_nat(&mut self, change: impl FnOnce(&mut OwnNat)) {
         let before = self.nat.addresses();
         change(&mut self.nat);
@@ -370,33 +374,33 @@ impl Member {
         }
     }
 
-    /// Withdraws what was published of a pod's interface, and gives back the addresses that were borrowed for it.
+    /// Deletes the record of a pod's interface, and returns its borrowed addresses to their owners.
     fn withdraw_endpoint(&mut self, key: AttachmentKey, now: Moment) {
         let key = EntryKey::Endpoint(self.node, key);
         let published =
             self.mesh.record(&key.to_string()).and_then(|value| serde_json::from_slice(value).ok());
         if let Some(PublishedEndpoint { network, addresses, .. }) = published {
             for address in addresses {
-                if let Some(number) = self.number_of_other(&network, address) {
+                if let Some(number) = self.foreign_block_number(&network, address) {
                     self.handle(Input::Return { number, network: network.clone(), address }, now);
                 }
             }
         }
         self.put(&key, None, now);
-        self.note_guests(now);
+        self.sync_borrowed_addresses(now);
     }
 
-    /// The number of the block that an address is in, if another node holds it.
-    fn number_of_other(&self, network: &NetworkName, address: IpAddr) -> Option<u16> {
+    /// Returns the number of the block that contains `address`, unless this node holds that block.
+    fn foreign_block_number(&self, network: &NetworkName, address: IpAddr) -> Option<u16> {
         let number = self.pools.number_at(network, address)?;
         (self.mesh.holder(number) != Some(self.node)).then_some(number)
     }
 
-    /// Has the mesh know which addresses of others' blocks this node's pods have.
-    pub(super) fn note_guests(&mut self, now: Moment) {
+    /// Passes to the mesh the addresses of local pods that lie in other nodes' blocks, if they have changed.
+    pub(super) fn sync_borrowed_addresses(&mut self, now: Moment) {
         let pods = pods_of(&self.mesh, self.node).into_iter();
         let guests: BTreeSet<(u16, IpAddr)> = pods
-            .filter_map(|(network, address)| Some((self.number_of_other(&network, address)?, address)))
+            .filter_map(|(network, address)| Some((self.foreign_block_number(&network, address)?, address)))
             .collect();
         if guests != self.guests {
             self.guests.clone_from(&guests);
@@ -406,7 +410,7 @@ impl Member {
 
     fn claim(&mut self, claim: Claim, now: Moment) {
         let Some(pool) = self.pools.of(&claim.network, &claim.block) else {
-            // The network has changed, as the agent has been told.
+            // The block is no longer in a pool of the network. The agent has already been notified of that change.
             return self.report(ClusterEvent::ClaimAnswered(claim));
         };
         let (used, pods) = (used_by(&self.mesh, self.node), pods_of(&self.mesh, self.node));
@@ -415,7 +419,7 @@ impl Member {
         self.handle(Input::Claim { ticket, wanted, below }, now);
     }
 
-    /// Uses the block that a number stands for.
+    /// Completes a claim: publishes this node as the owner of the block with the number that the mesh granted.
     fn take_number(&mut self, claim: Claim, number: u16, now: Moment) {
         let pool = self.pools.of(&claim.network, &claim.block);
         let Some(block) = pool.and_then(|pool| block_of(pool, number)) else {
@@ -430,17 +434,17 @@ impl Member {
         self.report(ClusterEvent::ClaimAnswered(claim));
     }
 
-    /// Tells the agent that a block is not its own any more, or it would claim it for ever.
+    /// Reports to the agent that the claimed block is not this node's. Otherwise the agent would claim it forever.
     fn refuse_block(&mut self, Claim { network, block }: &Claim) {
         if owner_of(&self.mesh, network, *block).is_some() {
             return;
         }
         let number = self.pools.of(network, block).and_then(|pool| number_of(pool, block));
         let holder = number.and_then(|number| self.mesh.holder(number)).filter(|holder| *holder != self.node);
-        self.update(Update::Block(network.clone(), *block, Some(holder.unwrap_or(NOBODY))));
+        self.update(Update::Block(network.clone(), *block, Some(holder.unwrap_or(UNKNOWN_OWNER))));
         let mut pods = pods_of(&self.mesh, self.node).into_iter();
         if !pods.any(|(of, address)| of == *network && block.contains(address)) {
-            // Nobody uses it.
+            // No local pod has an address in the block, so report the block as free.
             self.update(Update::Block(network.clone(), *block, None));
         }
     }
@@ -454,7 +458,7 @@ impl Member {
         self.update(Update::Returned(network, block));
     }
 
-    /// Gives a number back, unless another network or family uses it.
+    /// Releases a block number, unless this node still uses it for another network or address family.
     fn release_number(&mut self, number: u16, now: Moment) {
         let used = used_by(&self.mesh, self.node);
         let mut numbers =
@@ -477,12 +481,12 @@ impl Member {
         self.handle(Input::Borrow { ticket, number, network, address }, now);
     }
 
-    /// Has the agent ask again after a while, if a pod still waits.
+    /// Reports after a delay that an address cannot be borrowed. The agent asks again if a pod still needs it.
     fn refuse_loan(&mut self, loan: Loan, now: Moment) {
-        self.delayed.push((now + PAUSE, ClusterEvent::LoanRefused(loan)));
+        self.delayed.push((now + RETRY_DELAY, ClusterEvent::LoanRefused(loan)));
     }
 
-    /// The mesh cannot take a node back that has left: so it is decided before.
+    /// Leaves the mesh, unless the agent has stopped waiting. That is checked first, because leaving cannot be undone.
     fn leave(&mut self, decision: &LeaveDecision, now: Moment) {
         if decision.decide() {
             let blocks = self.blocks_of(self.node);
@@ -491,22 +495,33 @@ impl Member {
         }
     }
 
-    fn blocks_of(&self, node: NodeId) -> Vec<LeftBlock> {
-        used_by(&self.mesh, node).into_iter().map(|(network, block)| LeftBlock { network, block }).collect()
+    fn blocks_of(&self, node: NodeId) -> Vec<ReleasedBlock> {
+        used_by(&self.mesh, node)
+            .into_iter()
+            .map(|(network, block)| ReleasedBlock { network, block })
+            .collect()
     }
 
-    /// Waits until every living node has everything in its kernel.
+    /// Replies once every live node has applied all current objects to its kernel.
     pub(super) fn wait_for_all(&mut self, reply: Reply<Unconfirmed>, now: Moment) {
         let ticket = self.ticket(Waiting::Barrier(reply));
         self.handle(Input::Barrier { ticket }, now);
     }
 
-    /// Forgets a node, by its name or id.
-    pub(super) fn forget(&mut self, called: &str, is_forced: bool, reply: Reply<Left>, now: Moment) {
+    /// Removes another node from the mesh, given its name or ID.
+    pub(super) fn forget(
+        &mut self,
+        name_or_id: &str,
+        is_forced: bool,
+        reply: Reply<LeaveResult>,
+        now: Moment,
+    ) {
         let members = self.mesh.status().members.into_iter();
-        let mut found = members.filter(|it| it.name.as_str() == called || it.node.to_string() == called);
+        let mut found =
+            members.filter(|it| it.name.as_str() == name_or_id || it.node.to_string() == name_or_id);
         let Some(member) = found.next() else {
-            let message = format!("there is no node {called:?} in the mesh; list them: tartan mesh status");
+            let message =
+                format!("there is no node {name_or_id:?} in the mesh; list them: tartan mesh status");
             return reply.send(Err(failure(FailureCode::NotFound, message)));
         };
         if member.node == self.node {
@@ -514,8 +529,13 @@ impl Member {
             return reply.send(Err(failure(FailureCode::Invalid, message)));
         }
         let blocks = self.blocks_of(member.node);
-        let left =
-            Left { node: member.name.to_string(), blocks, pods: Vec::new(), store: None, stays: Vec::new() };
+        let left = LeaveResult {
+            node: member.name.to_string(),
+            blocks,
+            pods: Vec::new(),
+            store: None,
+            stays: Vec::new(),
+        };
         let ticket = self.ticket(Waiting::Forget(left, reply));
         self.handle(Input::Forget { ticket, node: member.name, is_forced }, now);
     }
@@ -525,7 +545,7 @@ impl Member {
         match (waiting, answer) {
             (Waiting::Claim(claim), Ok(Answer::Number(number))) => self.take_number(claim, number, now),
             (Waiting::Claim(claim), _) => {
-                self.delayed.push((now + PAUSE, ClusterEvent::ClaimAnswered(claim)));
+                self.delayed.push((now + RETRY_DELAY, ClusterEvent::ClaimAnswered(claim)));
             }
             (Waiting::Loan(loan), Ok(_)) => self.update(Update::Borrowed(loan)),
             (Waiting::Loan(loan), Err(refusal)) => {
@@ -536,7 +556,8 @@ impl Member {
                 self.take_number(Claim { network: loan.network, block }, number, now);
             }
             (Waiting::Unused(loan, ..), answer) => {
-                // Pods of other nodes are in that block, as a recount has found. No other one has the address.
+                // The mesh did not grant the block, because a recount found pods of other nodes in it. Any other block
+                // is useless, as it does not contain the requested address.
                 if let Ok(Answer::Number(given)) = answer {
                     self.release_number(given, now);
                 }

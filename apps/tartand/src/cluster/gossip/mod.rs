@@ -1,7 +1,8 @@
-//! The cluster's state without a store: each node has all of it, and tells the others what changes.
+//! The gossip backend: shares the cluster's state without a store. Each node has a full copy, and sends its changes to
+//! the other nodes.
 //!
-//! One thread has the mesh ([`tartan_gossip`]), its sockets and its files. Questions go to it as code that it runs. What it reports
-//! are the same updates as those of a store: its records have the keys and values of store entries.
+//! One thread owns the mesh ([`tartan_gossip`]), its sockets and its files. Other threads send it queries as closures.
+//! Mesh records have the same keys and values as store entries, so this backend reports the same updates as a store.
 
 mod admission;
 mod backlog;
@@ -27,7 +28,7 @@ use std::time::Duration;
 use anyhow::Context;
 use tartan_api::mesh::{MeshMemberRow, MeshMemberState, MeshStatus};
 use tartan_api::rpc::{Failure, FailureCode};
-use tartan_api::verb::{Action, Left};
+use tartan_api::verb::{Action, LeaveResult};
 use tartan_gossip::{MemberState, MemberStatus, Mesh, Status};
 use tartan_io_gossip::Sockets;
 use tartan_model::{NodeId, Port};
@@ -37,7 +38,7 @@ use tracing::error;
 
 use crate::cluster::{
     ClusterBackend, ClusterCommand, EventSink, IdentityTaken, KnownNodes, Members, MeshControl, MeshCounters,
-    Removal, Unconfirmed,
+    RemoveNodeError, Unconfirmed,
 };
 use crate::config::{Config, PeerAddress};
 use crate::credentials;
@@ -45,16 +46,16 @@ use crate::machine::Machine;
 use crate::node::Identity;
 use crate::reply::{Reply, failure};
 use crate::state::time_of_millis;
-use files::{Beginning, Files};
+use files::{Files, SavedState};
 use member::Member;
 use thread::{Command, Connect, Setup, SharedView, View, Worker};
 
-/// How long the thread may take for an answer that it has itself.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// How long others may take to answer a barrier: longer than each of them tries to get there.
-const OF_OTHERS: Duration = Duration::from_secs(20);
-/// How long it may take until another node is in the same mesh.
-const CONNECT: Duration = Duration::from_secs(10);
+/// Timeout for a query that the mesh thread can answer without contacting other nodes.
+const LOCAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a request that other nodes must answer. It exceeds each node's own timeout for `apply --wait`.
+const REMOTE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for connecting to another node and being in the same mesh with it.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A cluster whose nodes share their state by gossip.
 pub(super) struct GossipCluster {
@@ -67,10 +68,11 @@ pub(super) struct GossipCluster {
 }
 
 impl GossipCluster {
-    /// Opens the sockets and files, and starts the thread.
+    /// Opens the sockets and files, and starts the mesh thread.
     ///
     /// # Errors
-    /// When the port is taken or a file cannot be used, or with [`IdentityTaken`].
+    /// Fails if the port is in use or a file is unusable. Fails with [`IdentityTaken`] if this machine is a clone of a
+    /// running member.
     pub(super) fn start(
         identity: &Identity,
         config: &Config,
@@ -80,8 +82,8 @@ impl GossipCluster {
         let may_be_copy = identity.has_changed_machine(&config.state_dir, &machine);
         let files = Files::open(&config.state_dir, &config.run_dir, machine.boot)?;
         if may_be_copy
-            && let Beginning::Member(start, _) = files.read()?
-            && copies::is_copy(identity, start, config.mesh_port.get())?
+            && let SavedState::Member(start, _) = files.read()?
+            && copies::is_clone(identity, start, config.mesh_port.get())?
         {
             return Err(IdentityTaken { id: identity.id }.into());
         }
@@ -112,25 +114,26 @@ impl GossipCluster {
         Ok(Arc::new(GossipCluster { id, name, port, commands, view, thread }))
     }
 
-    /// Has the thread answer by itself, or keep the reply until others have answered.
+    /// Runs `question` on the mesh thread and waits for the reply. The closure may reply at once, or keep the [`Reply`]
+    /// until other nodes have answered.
     fn ask<T: Send + 'static>(
         &self,
-        patience: Duration,
+        timeout: Duration,
         question: impl FnOnce(&mut Worker, Reply<T>) + Send + 'static,
     ) -> Result<T, Failure> {
         let (reply, answer) = Reply::channel();
         self.commands.send(Command::Ask(Box::new(move |worker: &mut Worker| question(worker, reply))));
         let late = |_| Err(failure(FailureCode::TryAgain, "the mesh has not answered in time; try again"));
-        answer.recv_timeout(patience).unwrap_or_else(late)
+        answer.recv_timeout(timeout).unwrap_or_else(late)
     }
 
-    /// The same of this node's part in a mesh.
+    /// Runs `question` on the mesh thread with this node's [`Member`]. Fails if the node has not joined a mesh yet.
     fn ask_member<T: Send + 'static>(
         &self,
-        patience: Duration,
+        timeout: Duration,
         question: impl FnOnce(&mut Member, Reply<T>) + Send + 'static,
     ) -> Result<T, Failure> {
-        self.ask(patience, move |worker, reply| match &mut worker.member {
+        self.ask(timeout, move |worker, reply| match &mut worker.member {
             Some(member) => question(member, reply),
             None => reply.send(Err(no_mesh())),
         })
@@ -140,7 +143,7 @@ impl GossipCluster {
         &self,
         question: impl FnOnce(&Mesh) -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, Failure> {
-        self.ask_member(PATIENCE, move |member, reply| reply.send(question(member.mesh())))
+        self.ask_member(LOCAL_TIMEOUT, move |member, reply| reply.send(question(member.mesh())))
     }
 
     fn view(&self) -> Arc<View> {
@@ -173,8 +176,8 @@ impl ClusterBackend for GossipCluster {
         let view = self.view();
         let status = view.status.as_ref().filter(|status| status.is_member)?;
         let is_alive = |it: &&MemberStatus| matches!(it.state, MemberState::Alive | MemberState::Suspect);
-        let living = status.members.iter().filter(is_alive).map(|member| member.node);
-        Some(Members(living.chain([self.id]).collect()))
+        let alive = status.members.iter().filter(is_alive).map(|member| member.node);
+        Some(Members(alive.chain([self.id]).collect()))
     }
 
     fn is_reachable(&self) -> bool {
@@ -192,7 +195,7 @@ impl ClusterBackend for GossipCluster {
 
     fn put(&self, object: &Object) -> Result<Action, Failure> {
         let object = object.clone();
-        self.ask_member(PATIENCE, move |member, reply| {
+        self.ask_member(LOCAL_TIMEOUT, move |member, reply| {
             if let Err(refusal) = member.check_disk() {
                 return reply.send(Err(refusal));
             }
@@ -200,33 +203,33 @@ impl ClusterBackend for GossipCluster {
                 inputs.into_iter().for_each(|input| member.handle(input, thread::now()));
                 objects::confirm(member.mesh(), &object).map(|()| action)
             });
-            member.tell_afterwards(move || reply.send(put));
+            member.after_saving(move || reply.send(put));
         })
     }
 
     fn delete(&self, kind: ObjectKind, name: &str, _: &dyn Fn() -> bool) -> Result<(), Failure> {
         let name = name.to_owned();
-        self.ask_member(PATIENCE, move |member, reply| {
+        self.ask_member(LOCAL_TIMEOUT, move |member, reply| {
             if let Err(refusal) = member.check_disk() {
                 return reply.send(Err(refusal));
             }
             let deleted = objects::delete(member.mesh(), kind, &name);
             let deleted = deleted
                 .map(|inputs| inputs.into_iter().for_each(|input| member.handle(input, thread::now())));
-            member.tell_afterwards(move || reply.send(deleted));
+            member.after_saving(move || reply.send(deleted));
         })
     }
 
     fn wait_for_all(&self) -> Result<Unconfirmed, Failure> {
-        self.ask_member(OF_OTHERS, |member, reply| member.wait_for_all(reply, thread::now()))
+        self.ask_member(REMOTE_TIMEOUT, |member, reply| member.wait_for_all(reply, thread::now()))
     }
 
-    /// A node whose agent is dead can only be forgotten.
-    fn remove_node(&self, node: &str, _: KnownNodes) -> Result<Left, Removal> {
+    /// Removes another node, whose agent is down. In a mesh this is the same as `tartan mesh forget`.
+    fn remove_node(&self, node: &str, _: KnownNodes) -> Result<LeaveResult, RemoveNodeError> {
         if node == self.name || node == self.id.to_string() {
-            return Err(Removal::This);
+            return Err(RemoveNodeError::LocalNode);
         }
-        self.forget(node, false).map_err(Removal::Refused)
+        self.forget(node, false).map_err(RemoveNodeError::Refused)
     }
 
     fn stop(&self) {
@@ -257,15 +260,17 @@ impl MeshControl for GossipCluster {
                 "none of the given nodes resolves to an address; specify one such as 192.0.2.1".into(),
             ));
         }
-        self.ask(CONNECT + PATIENCE, move |worker, reply| {
+        self.ask(CONNECT_TIMEOUT + LOCAL_TIMEOUT, move |worker, reply| {
             let since = thread::now();
-            worker.connect(Connect { contacts, leave_mine, since, until: since + CONNECT, reply });
+            worker.connect(Connect { contacts, leave_mine, since, until: since + CONNECT_TIMEOUT, reply });
         })
     }
 
-    fn forget(&self, node: &str, force: bool) -> Result<Left, Failure> {
+    fn forget(&self, node: &str, force: bool) -> Result<LeaveResult, Failure> {
         let node = node.to_owned();
-        self.ask_member(OF_OTHERS, move |member, reply| member.forget(&node, force, reply, thread::now()))
+        self.ask_member(REMOTE_TIMEOUT, move |member, reply| {
+            member.forget(&node, force, reply, thread::now())
+        })
     }
 
     fn counters(&self) -> MeshCounters {
@@ -273,7 +278,7 @@ impl MeshControl for GossipCluster {
     }
 }
 
-/// The mesh as people see it.
+/// Converts the mesh's status to the form that `tartan mesh status` shows.
 fn report(status: &Status) -> MeshStatus {
     let row = |member: &MemberStatus| MeshMemberRow {
         node: member.name.clone(),
@@ -305,11 +310,11 @@ fn state(state: MemberState) -> MeshMemberState {
     }
 }
 
-/// What to do about a node. The addresses of a dead one are nobody's until it is back or forgotten. It may only seem dead, as it is
-/// in the other half of a divided network.
+/// Returns advice for the user if a dead member owns address blocks. No node can use those blocks until the member
+/// returns or is forgotten. The member may only appear dead because of a network partition.
 fn advice(member: &MemberStatus) -> Option<String> {
-    let is_missed = member.state == MemberState::Dead && member.owned > 0;
-    is_missed.then(|| {
+    let holds_blocks = member.state == MemberState::Dead && member.owned > 0;
+    holds_blocks.then(|| {
         let name = &member.name;
         let remedy = match member.behind_nat {
             Some(_) => "and the agent of a member that is not behind NAT",
@@ -331,14 +336,14 @@ mod tests {
     }
 
     #[test]
-    fn a_time_that_cannot_be_written_is_the_latest_that_can_be() {
+    fn out_of_range_time_is_clamped_to_year_9999() {
         assert_eq!(time_of_millis(u64::MAX), "9999-12-31T23:59:59Z");
     }
 
     #[test]
-    fn only_the_addresses_of_a_dead_node_are_missed() {
-        let words = advice(&member(MemberState::Dead, 4)).unwrap();
-        assert!(words.ends_with("tartan mesh forget n2"), "{words}");
+    fn advice_is_given_only_for_a_dead_node_with_blocks() {
+        let advice_text = advice(&member(MemberState::Dead, 4)).unwrap();
+        assert!(advice_text.ends_with("tartan mesh forget n2"), "{advice_text}");
         for fine in [member(MemberState::Dead, 0), member(MemberState::Alive, 4)] {
             assert_eq!(advice(&fine), None);
         }

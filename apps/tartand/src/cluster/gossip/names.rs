@@ -1,4 +1,4 @@
-//! Looking up the names of other nodes. That may take seconds, so a thread of its own does it.
+//! Resolves the host names of configured peers. A DNS lookup may take seconds, so it can run in a separate thread.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::thread;
@@ -7,7 +7,7 @@ use tracing::{debug, warn};
 
 use crate::config::PeerAddress;
 
-/// The addresses of these nodes. A name that stands for none is left out.
+/// Resolves peers to socket addresses, skipping names that do not resolve. Blocks during the lookups.
 pub(super) fn addresses(peers: &[PeerAddress]) -> Vec<SocketAddr> {
     let found = |peer: &PeerAddress| match (peer.host.as_str(), peer.port.get()).to_socket_addrs() {
         Ok(found) => found.collect(),
@@ -19,7 +19,8 @@ pub(super) fn addresses(peers: &[PeerAddress]) -> Vec<SocketAddr> {
     peers.iter().flat_map(found).collect()
 }
 
-/// Hands on the addresses of those that are named, if any are, once they are known.
+/// Resolves the peers that are given by host name in a new thread, and passes their addresses to `take`. Does nothing
+/// if all peers are IP addresses.
 pub(super) fn look_up(peers: &[PeerAddress], take: impl FnOnce(Vec<SocketAddr>) + Send + 'static) {
     let names: Vec<PeerAddress> = peers.iter().filter(|peer| peer.address().is_none()).cloned().collect();
     if names.is_empty() {

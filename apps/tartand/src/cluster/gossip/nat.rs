@@ -8,18 +8,18 @@ use nix::ifaddrs::getifaddrs;
 use tartan_gossip::{Moment, Sighting};
 use tartan_model::{Family, NatAddress, Node, NodeId};
 
-/// How long a report stays valid. Members repeat theirs every minute.
+/// How long a member's report of this node's source address stays valid. Members repeat it every minute.
 const VALIDITY: Duration = Duration::from_secs(150);
 
-/// In a large mesh, a neighbor hears this node only rarely.
+/// How long a neighbor (a member reached without NAT) stays listed. In a large mesh, it rarely gets a message.
 const NEIGHBOR_VALIDITY: Duration = Duration::from_secs(3600);
-/// The most neighbors that a node publishes.
+/// Maximum number of neighbors that a node publishes.
 const MAX_NEIGHBORS: usize = 256;
 
-/// The NAT in front of this node.
+/// This node's knowledge of the NAT routers between it and other members.
 #[derive(Debug, Default)]
 pub(super) struct OwnNat {
-    /// At most one for each family.
+    /// The detected NAT routers, at most one per address family.
     routers: Vec<Router>,
     /// This node's own and configured public addresses.
     addresses: Vec<IpAddr>,
@@ -35,12 +35,12 @@ struct Router {
     seen_at: Moment,
     /// When a member last opened a connection to this node through the router.
     forwarded_at: Option<Moment>,
-    /// The members whose latest report named this node's own address, and when.
+    /// The members that see this node's untranslated address, each with the time of its last report.
     neighbors: BTreeMap<NodeId, Moment>,
 }
 
 impl OwnNat {
-    /// Starts with what this node last published.
+    /// Restores the NAT state from the node record that this node last published.
     pub(super) fn restore(node: &Node, now: Moment) -> OwnNat {
         let router = |nat: &NatAddress| Router {
             address: nat.address,
@@ -76,7 +76,7 @@ impl OwnNat {
         self.addresses = addresses;
     }
 
-    /// Records a member's report. `is_local` is true if this machine has the reported address.
+    /// Records the source address that a member sees for this node. `is_local` is true if this machine has it.
     pub(super) fn note(&mut self, sighting: Sighting, is_local: bool, now: Moment) {
         let Sighting { by, address, before, is_forwarded } = sighting;
         let family = Family::of(address);
@@ -87,12 +87,13 @@ impl OwnNat {
             };
         }
         let Some(own) = self.addresses.iter().find(|own| Family::of(**own) == family) else { return };
-        // A router in front of the member may translate the source of incoming packets. That says nothing about this node.
+        // Ignore a private address reported for a node with a public one: the reporting member's own router has
+        // translated the source address.
         let is_members_router = is_private(address) && !is_private(*own);
         if is_local || is_members_router || self.configured.contains(&family) {
             return;
         }
-        // Members on different sides of nested routers report different addresses. The first one stays until it changes.
+        // With nested NAT, members report different addresses. Keep the first one until a member sees it change.
         let is_replaced = |router: &Router| !router.is_confirmed || before == Some(router.address);
         let is_other = |router: &Router| Family::of(router.address) == family && router.address != address;
         self.routers.retain(|router| !(is_other(router) && is_replaced(router)));

@@ -1,4 +1,4 @@
-//! What people should know of a mesh, beside what it says itself.
+//! Builds the user-facing messages about joining a mesh and about the password. The mesh adds its own.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -8,13 +8,13 @@ use tartan_api::rpc::{Failure, FailureCode};
 use tartan_gossip::{Mesh, Moment, Note};
 use tartan_model::Code;
 
-use crate::cluster::gossip::hello::{Strange, Welcome};
+use crate::cluster::gossip::hello::{DecodeError, Welcome};
 use crate::cluster::gossip::joining::{Joiner, Refusal};
 use crate::credentials::Passwords;
 use crate::reply::failure;
 use crate::state::time_of_millis;
 
-/// All notes that there are now.
+/// Returns all current messages for the user, including the mesh's own.
 pub(super) fn all(
     mesh: Option<&Mesh>,
     passwords: &Passwords,
@@ -28,13 +28,14 @@ pub(super) fn all(
         let message = no_password(password_file, failure);
         notes.push(Note { code: Code::NoPassword, message });
     } else if mesh.is_none() {
-        notes.push(Note { code: Code::JoinWaits, message: joiner.obstacle(now) });
+        notes.push(Note { code: Code::JoinWaits, message: joiner.wait_reason(now) });
     }
     notes.extend(passwords.exposure().map(|message| Note { code: Code::PasswordExposed, message }));
-    // One node of another mesh stands for all.
+    // Report each foreign mesh once, even if several of its nodes have answered.
     let mut known = BTreeSet::new();
-    let mut is_first = |meeting: &Result<&Welcome, Strange>| known.insert(meeting.map(|it| it.charter.id));
-    let meetings = joiner.meetings(now).filter(|(_, meeting)| is_first(meeting));
+    let mut is_first =
+        |meeting: &Result<&Welcome, DecodeError>| known.insert(meeting.map(|it| it.charter.id));
+    let meetings = joiner.recent_answers(now).filter(|(_, meeting)| is_first(meeting));
     notes.extend(meetings.filter_map(|(from, meeting)| {
         let refusal = joiner.refusal(|address| *address == from, now);
         note(mesh?, from, meeting, refusal)
@@ -52,11 +53,12 @@ fn no_password(file: &Path, failure: Option<&str>) -> String {
     }
 }
 
-/// Says so if a node does not belong to this mesh. `refusal` tells that this one has tried to join that of the other.
+/// Returns a note if the node at `from` is in another mesh or uses an incompatible protocol version. `refusal` is set
+/// if this node tried to join that mesh and failed.
 fn note(
     own: &Mesh,
     from: SocketAddr,
-    meeting: Result<&Welcome, Strange>,
+    meeting: Result<&Welcome, DecodeError>,
     refusal: Option<Refusal>,
 ) -> Option<Note> {
     let (code, message) = match meeting {
@@ -65,14 +67,14 @@ fn note(
             let words = refusal.map_or_else(|| two_meshes(own, from, welcome), |refusal| refusal.to_string());
             (Code::MeshMismatch, words)
         }
-        Err(Strange::Version(version)) => {
+        Err(DecodeError::Version(version)) => {
             let advice = "it is incompatible with this node: upgrade the older agent";
             (
                 Code::MeshVersion,
                 format!("the agent at {from} uses gossip protocol version {version}; {advice}"),
             )
         }
-        Err(Strange::Malformed) => return None,
+        Err(DecodeError::Malformed) => return None,
     };
     Some(Note { code, message })
 }
@@ -88,21 +90,25 @@ fn two_meshes(own: &Mesh, from: SocketAddr, welcome: &Welcome) -> String {
     )
 }
 
-/// Refuses to connect nodes of two meshes, if one of these is in another.
+/// Returns the error for a connect request if one of the answers comes from another mesh.
 pub(super) fn mismatch<'a>(
     own: &Mesh,
-    mut meetings: impl Iterator<Item = (SocketAddr, Result<&'a Welcome, Strange>)>,
+    mut meetings: impl Iterator<Item = (SocketAddr, Result<&'a Welcome, DecodeError>)>,
 ) -> Option<Failure> {
-    let words = |(from, meeting): (SocketAddr, Result<&Welcome, Strange>)| {
+    let words = |(from, meeting): (SocketAddr, Result<&Welcome, DecodeError>)| {
         let other = meeting.ok().filter(|welcome| welcome.charter.id != own.charter().id)?;
         Some(two_meshes(own, from, other))
     };
     meetings.find_map(words).map(|words| failure(FailureCode::InUse, words))
 }
 
-/// Says why this node is not in one mesh with any of these. `refusal` tells that one of them did not let it in, and `is_hopeless`
-/// that none will.
-pub(super) fn unmet(contacts: &[SocketAddr], refusal: Option<Refusal>, is_hopeless: bool) -> Failure {
+/// Returns the error for a connect request that failed with all `contacts`. `refusal` is a failed handshake with one of
+/// them, and `is_hopeless` is true if retrying cannot help.
+pub(super) fn connect_failure(
+    contacts: &[SocketAddr],
+    refusal: Option<Refusal>,
+    is_hopeless: bool,
+) -> Failure {
     if let Some(refusal) = refusal {
         let code = if is_hopeless { FailureCode::Invalid } else { FailureCode::TryAgain };
         return failure(code, refusal.to_string());
@@ -113,7 +119,7 @@ pub(super) fn unmet(contacts: &[SocketAddr], refusal: Option<Refusal>, is_hopele
     failure(FailureCode::TryAgain, message)
 }
 
-/// Says that this node has given up its mesh for another one.
-pub(super) fn moves() -> Failure {
+/// Returns the reply to a connect request when this node abandons its mesh to join another one.
+pub(super) fn moving_to_other_mesh() -> Failure {
     failure(FailureCode::TryAgain, "this node is joining the other mesh; its agent will restart")
 }

@@ -12,7 +12,7 @@ use crate::cluster::entry::{encode, not_found};
 use crate::cluster::separate;
 use crate::reply::failure;
 
-/// The objects of a kind, or the one of this name.
+/// Returns all objects of a kind, or only the one with this name.
 pub(super) fn get(mesh: &Mesh, kind: ObjectKind, name: Option<&str>) -> Result<Vec<Object>, Failure> {
     let parse = |value: &[u8]| Some(with_settings(mesh, Object::from_stored(kind, value).ok()?));
     let Some(name) = name else {
@@ -36,7 +36,7 @@ fn put_all(mesh: &Mesh, records: impl IntoIterator<Item = (String, Option<Vec<u8
     changed.map(|(key, value)| Input::Put { key, value }).collect()
 }
 
-/// What has to be written for an object, if anything, and what that does.
+/// Returns the effect of applying `object` (created, configured or unchanged), and the record writes that are needed.
 pub(super) fn put(mesh: &Mesh, object: &Object) -> Result<(Action, Vec<Input>), Failure> {
     let (kind, name) = (object.kind(), object.name());
     let invalid = |why: &str| failure(FailureCode::Invalid, format!("{kind} {name}: {why}"));
@@ -59,19 +59,20 @@ pub(super) fn put(mesh: &Mesh, object: &Object) -> Result<(Action, Vec<Input>), 
             text.len()
         )));
     }
-    let says_the_same =
-        |old| Object::from_stored(kind, old).is_ok_and(|old| with_settings(mesh, old).says_the_same(object));
+    let says_the_same = |old| {
+        Object::from_stored(kind, old).is_ok_and(|old| with_settings(mesh, old).eq_ignoring_source(object))
+    };
     let action = match mesh.record(&key) {
         Some(old) if says_the_same(old) => Action::Unchanged,
         Some(_) => Action::Configured,
         None => Action::Created,
     };
-    // An object that says the same may come from another line, which is kept.
+    // Write an unchanged object too: the source file and line that are stored with it may have changed.
     records.push((key, Some(text)));
     Ok((action, put_all(mesh, records)))
 }
 
-/// Makes sure that an object was written.
+/// Checks that the object's record exists after a write. The mesh drops new records once it has reached its limit.
 pub(super) fn confirm(mesh: &Mesh, object: &Object) -> Result<(), Failure> {
     let key = ObjectKey::new(object.kind(), &object.name()).map(|key| EntryKey::Object(key).to_string());
     if key.is_some_and(|key| mesh.record(&key).is_some()) {
@@ -81,7 +82,7 @@ pub(super) fn confirm(mesh: &Mesh, object: &Object) -> Result<(), Failure> {
     Err(failure(FailureCode::Store, message))
 }
 
-/// What has to be written for an object to be gone.
+/// Returns the record writes that delete an object.
 pub(super) fn delete(mesh: &Mesh, kind: ObjectKind, name: &str) -> Result<Vec<Input>, Failure> {
     get(mesh, kind, Some(name))?;
     let key = ObjectKey::new(kind, name).ok_or_else(|| not_found(kind, name))?;
@@ -90,7 +91,7 @@ pub(super) fn delete(mesh: &Mesh, kind: ObjectKind, name: &str) -> Result<Vec<In
     Ok(put_all(mesh, keys.into_iter().map(|key| (key, None))))
 }
 
-/// Whether a pool says which nodes get which blocks.
+/// Returns true if the pool restricts its range of blocks or reserves blocks for nodes, which a mesh does not support.
 fn chooses_blocks(pool: &Pool) -> bool {
     pool.common() != (0, pool.blocks() - 1) || pool.reservations().next().is_some()
 }
@@ -102,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_pools_whose_blocks_are_not_chosen_are_served() {
+    fn pools_with_block_ranges_or_reservations_are_detected() {
         let pool = |text: &str| {
             let text = format!(
                 "{{apiVersion: tartan.dev/v1alpha1, kind: ClusterNetwork, metadata: {{name: default}}, \

@@ -1,4 +1,4 @@
-//! Tracks whether the disk takes the writes of a mesh, and holds back the steps that depend on refused ones.
+//! Retries failed writes to the mesh database, and holds back the steps that depend on them.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,21 +11,20 @@ use crate::cluster::gossip::files::Files;
 use crate::cluster::{ClusterEvent, EventSink};
 use crate::reply::error_chain;
 
-/// How long until a write is tried again.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The disk refuses writes. `S` is a step that waits for it.
+/// An ongoing failure of disk writes. `S` is the type of the steps that are held back until it ends.
 pub(super) struct Outage<S> {
     pub(super) error: String,
-    /// The run folder has a copy of the unwritten records.
+    /// True if the run directory has a copy of the unwritten records.
     pub(super) survives_restart: bool,
     pub(super) retry_at: Moment,
     pub(super) held: VecDeque<S>,
 }
 
 impl<S> Outage<S> {
-    /// Writes entries. Returns the outage that begins if the disk refuses them.
-    pub(super) fn of_saving(
+    /// Writes entries to disk. If that fails, reports the error and returns a new outage.
+    pub(super) fn try_save(
         entries: &[Entry],
         is_durable: bool,
         files: &Files,
@@ -39,22 +38,22 @@ impl<S> Outage<S> {
         Some(Outage {
             error,
             survives_restart: files.defer(&[], false),
-            retry_at: now + RETRY,
+            retry_at: now + RETRY_INTERVAL,
             held: VecDeque::new(),
         })
     }
 
-    /// Keeps entries for the next attempt.
+    /// Buffers entries for the next write attempt.
     pub(super) fn defer(&mut self, entries: &[Entry], is_durable: bool, files: &Files) {
         self.survives_restart = files.defer(entries, is_durable);
     }
 
-    /// Tries again if that is due. Returns whether everything is written.
-    pub(super) fn ends(&mut self, files: &Files, events: &EventSink, now: Moment) -> bool {
+    /// Retries the buffered writes if a retry is due. Returns true if they succeeded, which ends the outage.
+    pub(super) fn retry(&mut self, files: &Files, events: &EventSink, now: Moment) -> bool {
         if now < self.retry_at {
             return false;
         }
-        self.retry_at = now + RETRY;
+        self.retry_at = now + RETRY_INTERVAL;
         if files.save(&[], false).is_err() {
             self.defer(&[], false, files);
             return false;

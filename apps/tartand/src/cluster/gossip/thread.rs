@@ -1,4 +1,4 @@
-//! The thread of a mesh: reads its sockets, finds a mesh and joins it, or founds one, and keeps the keys of gossip up to date.
+//! The mesh thread: reads the gossip sockets, joins or creates a mesh, and keeps the gossip keys up to date.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -17,10 +17,10 @@ use tartan_threads::inbox::{Commands, Inbox};
 use tracing::{error, info, warn};
 
 use crate::cluster::gossip::admission::{Admission, Datagram, Secret, engine};
-use crate::cluster::gossip::files::{Beginning, Files, SavedAdmission};
-use crate::cluster::gossip::hello::{HELLO, Hello, SEALED, Strange, WELCOME, Welcome};
+use crate::cluster::gossip::files::{Files, SavedAdmission, SavedState};
+use crate::cluster::gossip::hello::{DecodeError, HELLO, Hello, SEALED, WELCOME, Welcome};
 use crate::cluster::gossip::joining::{Admitted, Joiner};
-use crate::cluster::gossip::member::{Member, Outside, clock};
+use crate::cluster::gossip::member::{Member, MemberIo, clock};
 use crate::cluster::gossip::names::look_up;
 use crate::cluster::gossip::notes;
 use crate::cluster::{
@@ -32,50 +32,48 @@ use crate::node::{self, random};
 use crate::reply::Reply;
 use crate::state::unix_millis;
 
-/// How often the thread looks after what nothing reports. Others use a new password soon after this node has it, and would take the
-/// node for dead if it did not hear them for long.
-const LOOK: Duration = Duration::from_secs(1);
-/// How often names of other nodes are looked up.
-const LOOK_UP: Duration = Duration::from_secs(10);
-/// How soon others learn of a change.
-const VIEW: Duration = Duration::from_millis(200);
+/// Interval of periodic checks, such as rereading the password file. It must be short: nodes switch to a new password
+/// at about the same time, and a node that cannot decrypt their messages for long is declared dead.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between DNS lookups of the configured peers.
+const DNS_INTERVAL: Duration = Duration::from_secs(10);
+/// Minimum interval between updates of the [`View`] that other threads read.
+const VIEW_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Something for the thread to do.
+/// A message to the mesh thread.
 pub(super) enum Command {
-    /// The agent wants something of the cluster.
+    /// A command from the agent's event loop.
     Agent(ClusterCommand),
-    /// Somebody asks.
     Ask(Question),
-    /// These addresses belong to the names of the configuration.
+    /// The addresses that the configured peers' host names resolved to.
     Found(Vec<SocketAddr>),
     Stop,
 }
 
-/// A question with the code that answers it.
+/// A query, as a closure that runs on the mesh thread and sends the reply.
 pub(super) type Question = Box<dyn FnOnce(&mut Worker) + Send>;
 
-/// What the thread has to know of the configuration.
 pub(super) struct Setup {
     pub(super) identity: node::Identity,
-    /// This node's key, by which peers know it.
+    /// This node's static key, which identifies it to peers.
     pub(super) key: Identity,
     pub(super) port: u16,
     pub(super) peers: Vec<PeerAddress>,
     pub(super) password_file: PathBuf,
 }
 
-/// What other threads may know at any time.
+/// A snapshot of the mesh's status and counters, which other threads read without waiting for the mesh thread.
 #[derive(Debug, Default)]
 pub(super) struct View {
-    /// None as long as this node is in no mesh.
+    /// `None` until this node is in a mesh.
     pub(super) status: Option<Status>,
     pub(super) counters: MeshCounters,
 }
 
-/// Where the thread puts it.
+/// The latest [`View`], shared between the mesh thread and its readers.
 pub(super) type SharedView = Arc<Mutex<Arc<View>>>;
 
-/// Somebody wants this node to be in one mesh with others.
+/// A user's pending request to bring this node into the same mesh as `contacts`.
 pub(super) struct Connect {
     pub(super) contacts: Vec<SocketAddr>,
     pub(super) leave_mine: bool,
@@ -84,7 +82,6 @@ pub(super) struct Connect {
     pub(super) reply: Reply<()>,
 }
 
-/// The thread.
 pub(super) struct Worker {
     setup: Setup,
     commands: Arc<Commands<Command>>,
@@ -92,13 +89,13 @@ pub(super) struct Worker {
     sockets: Sockets,
     files: Files,
     passwords: Passwords,
-    /// The passwords that the keys of gossip were made of.
-    made_of: Option<PasswordFile>,
-    /// When names of other nodes are looked up, and whether any was found.
+    /// The passwords from which the current gossip keys were derived.
+    key_source: Option<PasswordFile>,
+    /// The time of the next DNS lookup of the configured peers, and whether any lookup has succeeded.
     look_up_at: Moment,
     has_looked_up: bool,
-    /// Without state and peers, this node founds a mesh.
-    founds: bool,
+    /// True if this node must create a new mesh, because it has neither saved state nor configured peers.
+    creates_mesh: bool,
     joiner: Joiner,
     secret: Option<Secret>,
     pub(super) member: Option<Member>,
@@ -107,19 +104,19 @@ pub(super) struct Worker {
     notes: Option<Vec<ClusterNote>>,
     view: SharedView,
     drops: MeshDrops,
-    look_at: Moment,
-    /// Something may be other than it was shown, and when it may be shown again.
+    poll_at: Moment,
+    /// Whether the shared [`View`] may be out of date, and the earliest time of its next update.
     is_stale: bool,
     view_at: Moment,
-    /// This node has left its mesh, or moves to another one: it does nothing more.
-    is_over: bool,
+    /// True if this node has left its mesh or is moving to another one. The thread then stops all network activity.
+    is_finished: bool,
 }
 
 impl Worker {
-    /// Begins where an earlier agent has ended.
+    /// Creates the worker, and resumes from the state that the previous agent saved.
     ///
     /// # Errors
-    /// When the node's files cannot be read.
+    /// Fails if the saved mesh state cannot be read.
     pub(super) fn new(
         setup: Setup,
         commands: Arc<Commands<Command>>,
@@ -132,13 +129,13 @@ impl Worker {
         let joiner = Joiner::new(setup.identity.id, setup.key.clone());
         let mut worker = Worker {
             passwords: Passwords::new(setup.password_file.clone()),
-            founds: matches!(beginning, Beginning::Nowhere) && setup.peers.is_empty(),
+            creates_mesh: matches!(beginning, SavedState::NoMesh) && setup.peers.is_empty(),
             setup,
             commands,
             events,
             sockets,
             files,
-            made_of: None,
+            key_source: None,
             look_up_at: Moment::ZERO,
             has_looked_up: false,
             joiner,
@@ -149,16 +146,16 @@ impl Worker {
             notes: None,
             view,
             drops: MeshDrops::default(),
-            look_at: Moment::ZERO,
+            poll_at: Moment::ZERO,
             is_stale: true,
             view_at: Moment::ZERO,
-            is_over: false,
+            is_finished: false,
         };
-        worker.joiner.ask(worker.setup.peers.iter().filter_map(PeerAddress::address));
+        worker.joiner.add_contacts(worker.setup.peers.iter().filter_map(PeerAddress::address));
         match beginning {
-            Beginning::Member(start, secret) => worker.begin(start, secret)?,
-            Beginning::Admitted(admission) => worker.join(admission)?,
-            Beginning::Nowhere => {}
+            SavedState::Member(start, secret) => worker.begin(start, secret)?,
+            SavedState::Admitted(admission) => worker.join(admission)?,
+            SavedState::NoMesh => {}
         }
         worker.events.put(ClusterEvent::Available);
         Ok(worker)
@@ -171,7 +168,7 @@ impl Worker {
                 return;
             }
             let now = now();
-            let received = if self.is_over { Vec::new() } else { self.sockets.receive(now) };
+            let received = if self.is_finished { Vec::new() } else { self.sockets.receive(now) };
             self.is_stale |= !received.is_empty();
             for (from, message) in received {
                 self.receive(from, &message, now);
@@ -184,11 +181,11 @@ impl Worker {
                     Command::Ask(question) => question(&mut self),
                     Command::Found(addresses) => {
                         self.has_looked_up |= !addresses.is_empty();
-                        self.joiner.ask(addresses);
+                        self.joiner.add_contacts(addresses);
                     }
                 }
             }
-            if !self.is_over {
+            if !self.is_finished {
                 self.advance(now);
             }
         }
@@ -196,9 +193,9 @@ impl Worker {
 
     fn sleep(&self, inbox: &Inbox<Command>) -> std::io::Result<()> {
         let now = now();
-        let due = if self.is_over { None } else { self.due(now) };
+        let due = if self.is_finished { None } else { self.due(now) };
         let mut fds = Vec::new();
-        if !self.is_over {
+        if !self.is_finished {
             self.sockets.register(&mut fds);
         }
         inbox.wait(&mut fds, due.map(|at| at.saturating_sub(now)))
@@ -209,7 +206,7 @@ impl Worker {
         let admission = self.admission.as_ref().and_then(|admission| admission.due(now));
         let view = self.is_stale.then_some(self.view_at);
         let sockets = self.sockets.deadline();
-        let all = [member, admission, self.joiner.due(now), sockets, view, Some(self.look_at)];
+        let all = [member, admission, self.joiner.due(now), sockets, view, Some(self.poll_at)];
         all.into_iter().flatten().min()
     }
 
@@ -222,9 +219,9 @@ impl Worker {
                     admission.receive(from, message, now);
                 }
             }
-            Some(&HELLO) => self.greet(from, message, now),
+            Some(&HELLO) => self.answer_hello(from, message, now),
             Some(&WELCOME) => {
-                if !self.joiner.hear(from, Welcome::decode(message), now) {
+                if !self.joiner.record_answer(from, Welcome::decode(message), now) {
                     self.drops.malformed += 1;
                 }
             }
@@ -236,7 +233,7 @@ impl Worker {
                 if !is_open {
                     self.drops.sealed += 1;
                     if from.port() != 0 {
-                        self.joiner.wonder(from);
+                        self.joiner.add_discovered_contact(from);
                     }
                 }
             }
@@ -244,12 +241,12 @@ impl Worker {
         }
     }
 
-    /// Answers a node that asks who is there. If it is in no mesh, it may shake hands.
-    fn greet(&mut self, from: SocketAddr, message: &[u8], now: Moment) {
+    /// Answers a hello. If the sender is not in this node's mesh, also allows it to start a handshake.
+    fn answer_hello(&mut self, from: SocketAddr, message: &[u8], now: Moment) {
         let hello = match Hello::decode(message) {
             Ok(hello) => hello,
-            Err(Strange::Version(_)) => return self.joiner.wonder(from),
-            Err(Strange::Malformed) => {
+            Err(DecodeError::Version(_)) => return self.joiner.add_discovered_contact(from),
+            Err(DecodeError::Malformed) => {
                 self.drops.malformed += 1;
                 return;
             }
@@ -264,54 +261,54 @@ impl Worker {
             return;
         }
         if hello.mesh.is_some() {
-            self.joiner.wonder(from);
+            self.joiner.add_discovered_contact(from);
         }
         let Some(admission) = &mut self.admission else { return };
         if !admission.expect(from, node, key, now) {
             self.drops.flood += 1;
         }
-        if let Some((to, letter)) = admission.letter(&node) {
+        if let Some((to, letter)) = admission.sealed_secret(&node) {
             self.sockets.send(to, &letter, now);
         }
     }
 
     fn command(&mut self, command: ClusterCommand, now: Moment) {
         match (&mut self.member, command) {
-            (Some(member), command) if !self.is_over => member.command(command, now),
-            // It has nothing there.
+            (Some(member), command) if !self.is_finished => member.command(command, now),
+            // The node is in no mesh, so it has nothing to withdraw.
             (None, ClusterCommand::Leave(decision)) if decision.decide() => {
                 self.events.put(ClusterEvent::Left(Ok(Vec::new())));
-                self.is_over = true;
+                self.is_finished = true;
             }
-            // The agent publishes and claims once it knows a network.
+            // Other commands can be dropped: the agent publishes and claims once the mesh has reported a network.
             _ => {}
         }
     }
 
-    /// Does what is due.
+    /// Runs expired timers, sends pending messages and updates the shared view.
     fn advance(&mut self, now: Moment) {
-        if now >= self.look_at {
-            (self.look_at, self.is_stale) = (now + LOOK, true);
-            self.look(now);
+        if now >= self.poll_at {
+            (self.poll_at, self.is_stale) = (now + POLL_INTERVAL, true);
+            self.poll(now);
         }
         let mesh = self.member.as_ref().map(|member| member.mesh().charter().id);
         let mut datagrams = self.joiner.advance(mesh, now);
         datagrams.extend(self.admission.iter_mut().flat_map(|admission| admission.advance(now)));
         self.send(datagrams, now);
-        self.meet(now);
+        self.process_answers(now);
         let Worker { member, sockets, files, events, .. } = self;
         if let Some(member) = member {
-            member.advance(&mut Outside { sockets, files, events }, now);
+            member.advance(&mut MemberIo { sockets, files, events }, now);
         }
         if self.member.as_ref().is_some_and(Member::has_left) {
-            self.is_over = true;
+            self.is_finished = true;
             if let Err(error) = self.files.forget() {
                 warn!("{error:#}");
             }
         }
         if self.is_stale && now >= self.view_at {
-            (self.is_stale, self.view_at) = (false, now + VIEW);
-            self.show(now);
+            (self.is_stale, self.view_at) = (false, now + VIEW_INTERVAL);
+            self.update_view(now);
         }
     }
 
@@ -321,30 +318,30 @@ impl Worker {
         }
     }
 
-    /// Looks at files and names, and begins what they allow.
-    fn look(&mut self, now: Moment) {
+    /// Runs the periodic tasks: rereads the password file, resolves peer names, and creates the mesh or keys if needed.
+    fn poll(&mut self, now: Moment) {
         self.passwords.read();
-        // All others may have other addresses by now, as after a power cut or a long sleep.
+        // An isolated node repeats the DNS lookups: its peers may have new addresses after a power cut or suspend.
         let is_alone = self.member.as_ref().is_none_or(|member| member.mesh().hears_nobody());
         if now >= self.look_up_at && (is_alone || !self.has_looked_up) {
-            self.look_up_at = now + LOOK_UP;
+            self.look_up_at = now + DNS_INTERVAL;
             let commands = self.commands.clone();
             look_up(&self.setup.peers, move |found| commands.send(Command::Found(found)));
         }
-        if self.founds
+        if self.creates_mesh
             && self.passwords.known().is_some()
-            && let Err(error) = self.found()
+            && let Err(error) = self.create_mesh()
         {
             warn!("cannot create a mesh: {error:#}");
         }
         self.renew_keys(now);
         if let Some(member) = &mut self.member {
-            member.note_guests(now);
+            member.sync_borrowed_addresses(now);
             member.expire_nat(now);
         }
     }
 
-    fn found(&mut self) -> anyhow::Result<()> {
+    fn create_mesh(&mut self) -> anyhow::Result<()> {
         let mut id = [0; 16];
         random(&mut id)?;
         let mut secret = Secret::default();
@@ -352,19 +349,19 @@ impl Worker {
         let founder = self.setup.identity.name.clone();
         let charter = Charter { id: MeshId(id), founder, founded_ms: unix_millis() };
         info!("creating the mesh {}", charter.id);
-        self.files.keep_secret(&secret)?;
+        self.files.save_secret(&secret)?;
         self.begin(Start::Found(charter), secret)
     }
 
-    /// Takes part in a mesh from now on.
+    /// Starts this node's membership in a mesh.
     fn begin(&mut self, start: Start, secret: Secret) -> anyhow::Result<()> {
         let node::Identity { id, name, machine, .. } = &self.setup.identity;
         let own = Own { node: *id, name: name.clone(), machine: machine.number() };
         let mesh = Mesh::new(own, start, seed()?, clock(now())).context(self.files.place())?;
         self.member = Some(Member::new(*id, self.setup.port, mesh, now()));
-        (self.secret, self.founds, self.made_of) = (Some(secret), false, None);
-        self.look_at = Moment::ZERO;
-        // The agent may have published the node before.
+        (self.secret, self.creates_mesh, self.key_source) = (Some(secret), false, None);
+        self.poll_at = Moment::ZERO;
+        // Make the agent publish the node again: a command sent before the node was in a mesh was dropped.
         self.events.put(ClusterEvent::Lost(OwnEntry::Node));
         Ok(())
     }
@@ -372,7 +369,7 @@ impl Worker {
     fn join(&mut self, admission: SavedAdmission) -> anyhow::Result<()> {
         let SavedAdmission { charter, contact, secret } = admission;
         let secret = Secret::new(secret);
-        self.files.keep_secret(&secret)?;
+        self.files.save_secret(&secret)?;
         info!("joining the mesh that {} created", charter.founder);
         self.begin(Start::Join(charter), secret)?;
         if let Some(member) = &mut self.member {
@@ -381,19 +378,19 @@ impl Worker {
         Ok(())
     }
 
-    /// A member has let this node in.
+    /// Saves a successful admission and joins the mesh. A node that was in another mesh joins after an agent restart.
     fn admit(&mut self, Admitted { charter, contact, secret }: Admitted) {
         let admission = SavedAdmission { charter, contact, secret: *secret };
         let moved = self.files.move_to(&admission).and_then(|()| {
             if self.member.is_none() {
                 return self.join(admission);
             }
-            // What the agent knows is of the other mesh.
+            // The agent's state belongs to the previous mesh, so the agent must restart.
             info!("moving to the mesh that {} created", admission.charter.founder);
-            self.is_over = true;
+            self.is_finished = true;
             let connects = mem::take(&mut self.connects).into_iter();
-            connects.for_each(|connect| connect.reply.send(Err(notes::moves())));
-            self.events.put(ClusterEvent::Moved);
+            connects.for_each(|connect| connect.reply.send(Err(notes::moving_to_other_mesh())));
+            self.events.put(ClusterEvent::MeshChanged);
             Ok(())
         });
         if let Err(error) = moved {
@@ -401,17 +398,17 @@ impl Worker {
         }
     }
 
-    /// Makes the keys of gossip, if there are other passwords than before.
+    /// Derives new gossip keys if the passwords have changed.
     fn renew_keys(&mut self, now: Moment) {
         let (Some(file), Some(secret)) = (self.passwords.known().cloned(), self.secret.clone()) else {
             return;
         };
         let Some(mesh) = self.member.as_ref().map(|member| member.mesh().charter().id) else { return };
-        if self.made_of.as_ref() == Some(&file) {
+        if self.key_source.as_ref() == Some(&file) {
             return;
         }
         match self.use_passwords(mesh, secret, now) {
-            Ok(()) => self.made_of = Some(file),
+            Ok(()) => self.key_source = Some(file),
             Err(error) => warn!("cannot generate gossip keys: {error:#}"),
         }
     }
@@ -430,7 +427,7 @@ impl Worker {
         Ok(())
     }
 
-    /// The keys that the passwords give in a mesh; None without passwords. This takes 40 ms of CPU for each.
+    /// Derives the password keys for `mesh`, or returns `None` without passwords. Takes 40 ms of CPU per password.
     fn derive(&self, mesh: MeshId) -> anyhow::Result<Option<PasswordKeys>> {
         let Some(file) = self.passwords.known() else { return Ok(None) };
         let keys = credentials::password_keys(file, &mesh.to_string());
@@ -438,10 +435,12 @@ impl Worker {
         keys.map(Some)
     }
 
-    /// Goes on with those who answered: they are in this mesh, or in one that this node may join.
-    fn meet(&mut self, now: Moment) {
+    /// Processes the answers to hellos: passes contacts in this node's mesh to the gossip protocol, and starts a
+    /// handshake with a member of another mesh if this node may join it.
+    fn process_answers(&mut self, now: Moment) {
         let own = self.member.as_ref().map(|it| (it.mesh().charter().clone(), it.mesh().may_give_way()));
-        let met = own.as_ref().map(|(charter, _)| self.joiner.take_met(charter.id)).unwrap_or_default();
+        let met =
+            own.as_ref().map(|(charter, _)| self.joiner.take_members_of(charter.id)).unwrap_or_default();
         if let Some(member) = self.member.as_mut().filter(|_| !met.is_empty()) {
             member.handle(Input::Contacts(met.clone()), now);
         }
@@ -457,11 +456,11 @@ impl Worker {
         }
     }
 
-    /// Asks nodes that somebody wants to be in one mesh with this one.
+    /// Starts a user's connect request by scheduling hellos to its contacts.
     pub(super) fn connect(&mut self, connect: Connect) {
-        // A person may have copied the file just now.
+        // The user may have just copied the password file to this node.
         self.passwords.read();
-        self.joiner.ask_again(&connect.contacts);
+        self.joiner.retry_contacts(&connect.contacts);
         self.connects.push(connect);
     }
 
@@ -473,7 +472,8 @@ impl Worker {
                 if connect.leave_mine || own.may_give_way() {
                     return None;
                 }
-                let meetings = self.joiner.meetings(now).filter(|(from, _)| connect.contacts.contains(from));
+                let meetings =
+                    self.joiner.recent_answers(now).filter(|(from, _)| connect.contacts.contains(from));
                 notes::mismatch(own, meetings)
             };
             let is_hopeless = self.joiner.is_hopeless(&connect.contacts, connect.since, now);
@@ -483,15 +483,15 @@ impl Worker {
                 connect.reply.send(Err(refusal));
             } else if is_hopeless || now >= connect.until {
                 let refused = self.joiner.refusal(|address| connect.contacts.contains(address), now);
-                connect.reply.send(Err(notes::unmet(&connect.contacts, refused, is_hopeless)));
+                connect.reply.send(Err(notes::connect_failure(&connect.contacts, refused, is_hopeless)));
             } else {
                 self.connects.push(connect);
             }
         }
     }
 
-    /// Shows others how this node is.
-    fn show(&mut self, now: Moment) {
+    /// Updates the shared [`View`], and sends changed user-facing messages to the agent.
+    fn update_view(&mut self, now: Moment) {
         let mesh = self.member.as_ref().map(Member::mesh);
         let notes = notes::all(mesh, &self.passwords, &self.setup.password_file, &self.joiner, now);
         if self.notes.as_ref() != Some(&notes) {
@@ -519,12 +519,11 @@ impl Worker {
     }
 }
 
-/// The time since the machine started. Agents of one boot have one clock.
+/// Returns the time since boot. Unlike `Instant`, it can be compared across agent restarts.
 pub(super) fn now() -> Moment {
     tartan_store::boot_clock().unwrap_or_default()
 }
 
-/// Random numbers that were never used.
 fn seed() -> anyhow::Result<[u8; 32]> {
     let mut seed = [0; 32];
     random(&mut seed)?;

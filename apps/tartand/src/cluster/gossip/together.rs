@@ -1,4 +1,4 @@
-//! Several nodes of a mesh in one process, on the loopback interface.
+//! Tests that run several mesh nodes in one process, on the loopback interface.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -15,6 +15,7 @@ use tartan_decide::{Claim, Update};
 use tartan_io_gossip::Sockets;
 use tartan_model::{Cidr, Code, NodeId};
 use tartan_objects::object::{Object, ObjectKind, parse};
+use tartan_testkit::wait_until;
 use tempfile::TempDir;
 
 use crate::cluster::gossip::GossipCluster;
@@ -28,10 +29,9 @@ use crate::credentials;
 use crate::machine::Fingerprint;
 use crate::node::Identity;
 
-/// How long anything may take.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A node with the agent's side of its backend.
+/// A node's gossip backend, and the events that the backend reports to the agent.
 struct Node {
     id: NodeId,
     name: String,
@@ -41,7 +41,7 @@ struct Node {
 }
 
 impl Node {
-    /// Starts the node `nNUMBER`, which asks these others. Its files are in the folder.
+    /// Starts the node `n{number}`, with `others` as its configured peers and its files in `folder`.
     fn start(number: u8, folder: &TempDir, password: &str, others: &[&Node]) -> Node {
         let password_file = folder.path().join("password");
         fs::write(&password_file, password).unwrap();
@@ -67,10 +67,10 @@ impl Node {
         Node { id, name, address, cluster, events }
     }
 
-    /// Waits for an event, and returns what was found in it.
+    /// Waits for an event for which `find` returns a value, and returns that value.
     #[track_caller]
     fn wait<T>(&self, what: &str, mut find: impl FnMut(ClusterEvent) -> Option<T>) -> T {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         loop {
             let left = end.saturating_duration_since(Instant::now());
             let event = self.events.recv_timeout(left);
@@ -81,7 +81,7 @@ impl Node {
         }
     }
 
-    /// Publishes the node once it is in a mesh.
+    /// Waits until the node is in a mesh, and then publishes its node record.
     #[track_caller]
     fn publish(&self) {
         self.wait("that it is in a mesh", |event| {
@@ -91,7 +91,7 @@ impl Node {
         self.cluster.send(ClusterCommand::PublishNode(serde_json::from_value(node).unwrap()));
     }
 
-    /// Claims a block of the network, and returns the one that it gets.
+    /// Claims a block of the default network, and returns the block that the mesh grants.
     #[track_caller]
     fn claim(&self) -> Cidr {
         let (network, block) = ("default".parse().unwrap(), "10.32.0.0/24".parse().unwrap());
@@ -102,19 +102,10 @@ impl Node {
         })
     }
 
-    /// The state of a member, as this node knows it.
+    /// Returns the state of the member `other`, as this node sees it.
     fn state_of(&self, other: &Node) -> Option<MeshMemberState> {
         let members = self.cluster.status().ok()?.members;
         members.iter().find(|member| member.node.as_str() == other.name).map(|member| member.state)
-    }
-}
-
-#[track_caller]
-fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = Instant::now() + PATIENCE;
-    while !holds() {
-        assert!(Instant::now() < end, "not in time: {what}");
-        thread::sleep(Duration::from_millis(10));
     }
 }
 
@@ -129,7 +120,7 @@ fn has_network(event: ClusterEvent) -> Option<()> {
 }
 
 #[test]
-fn nodes_find_each_other_and_share_what_they_know() {
+fn nodes_join_and_share_objects_blocks_and_barriers() {
     let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let n1 = Node::start(1, &folders[0], "secret", &[]);
     n1.publish();
@@ -171,21 +162,21 @@ fn nodes_find_each_other_and_share_what_they_know() {
     n2.cluster.stop();
     let refused = n1.cluster.forget("n2", false);
     assert!(refused.is_err_and(|refused| refused.message.contains("--force")));
-    // The agent starts again, and nobody tells it where the others are.
+    // Restart n2 without configured peers: it must find n1 from its saved state.
     let n2 = Node::start(2, &folders[1], "secret", &[]);
     n2.publish();
     n2.wait("the network", has_network);
-    wait_until("n2 is back", || n1.state_of(&n2) == Some(MeshMemberState::Alive));
+    wait_until("n2 is back", TIMEOUT, || n1.state_of(&n2) == Some(MeshMemberState::Alive));
 
     n2.cluster.stop();
-    wait_until("n2 is forgotten", || {
+    wait_until("n2 is forgotten", TIMEOUT, || {
         n1.cluster.forget("n2", false).is_ok_and(|left| left.node == "n2" && left.blocks.len() == 1)
     });
     n1.cluster.stop();
 }
 
 #[test]
-fn a_node_with_another_password_is_told_so() {
+fn a_node_with_a_wrong_password_reports_it() {
     let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let n1 = Node::start(1, &folders[0], "secret", &[]);
     n1.publish();
@@ -200,7 +191,7 @@ fn a_node_with_another_password_is_told_so() {
     assert_eq!(n2.cluster.put(&network()).unwrap_err().code, FailureCode::TryAgain);
     n2.cluster.stop();
 
-    // One that is in a mesh of its own.
+    // A node that already has its own mesh gets the same error.
     let folder = tempfile::tempdir().unwrap();
     let n3 = Node::start(3, &folder, "other", &[]);
     n3.publish();
@@ -214,7 +205,7 @@ fn a_node_with_another_password_is_told_so() {
 }
 
 #[test]
-fn of_two_meshes_with_one_node_each_the_younger_joins_the_other() {
+fn the_younger_of_two_single_node_meshes_joins_the_older() {
     let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let n1 = Node::start(1, &folders[0], "secret", &[]);
     n1.publish();
@@ -223,18 +214,18 @@ fn of_two_meshes_with_one_node_each_the_younger_joins_the_other() {
     assert_eq!(n1.cluster.put(&network()).unwrap(), Action::Created);
     let moves = n2.cluster.connect(vec![n1.address.to_string()], false).unwrap_err();
     assert_eq!(moves.code, FailureCode::TryAgain);
-    n2.wait("that it moves", |event| matches!(event, ClusterEvent::Moved).then_some(()));
+    n2.wait("that it moves", |event| matches!(event, ClusterEvent::MeshChanged).then_some(()));
     n2.cluster.stop();
     let n2 = Node::start(2, &folders[1], "secret", &[]);
     n2.publish();
     n2.wait("the network", has_network);
-    wait_until("both are members", || n1.state_of(&n2) == Some(MeshMemberState::Alive));
+    wait_until("both are members", TIMEOUT, || n1.state_of(&n2) == Some(MeshMemberState::Alive));
     n2.cluster.stop();
     n1.cluster.stop();
 }
 
 #[test]
-fn two_meshes_with_several_nodes_refuse_each_other_until_a_person_gives_one_up() {
+fn multi_node_meshes_merge_only_with_leave_mine() {
     let folders = [(); 4].map(|()| tempfile::tempdir().unwrap());
     let start = |number: u8, others: &[&Node]| {
         let node = Node::start(number, &folders[usize::from(number) - 1], "secret", others);
@@ -246,7 +237,7 @@ fn two_meshes_with_several_nodes_refuse_each_other_until_a_person_gives_one_up()
     let n3 = start(3, &[]);
     let n4 = start(4, &[&n3]);
     let is_alive = |one: &Node, other: &Node| one.state_of(other) == Some(MeshMemberState::Alive);
-    wait_until("each mesh has two nodes", || is_alive(&n1, &n2) && is_alive(&n3, &n4));
+    wait_until("each mesh has two nodes", TIMEOUT, || is_alive(&n1, &n2) && is_alive(&n3, &n4));
 
     let refused = n3.cluster.connect(vec![n1.address.to_string()], false).unwrap_err();
     assert_eq!(refused.code, FailureCode::InUse, "{}", refused.message);
@@ -259,13 +250,13 @@ fn two_meshes_with_several_nodes_refuse_each_other_until_a_person_gives_one_up()
             _ => None,
         });
     }
-    assert!(is_alive(&n1, &n2) && is_alive(&n3, &n4), "both go on");
+    assert!(is_alive(&n1, &n2) && is_alive(&n3, &n4), "both meshes keep running");
 
     let moves = n3.cluster.connect(vec![n1.address.to_string()], true).unwrap_err();
     assert_eq!(moves.code, FailureCode::TryAgain, "{}", moves.message);
-    n3.wait("that it moves", |event| matches!(event, ClusterEvent::Moved).then_some(()));
+    n3.wait("that it moves", |event| matches!(event, ClusterEvent::MeshChanged).then_some(()));
     n3.cluster.stop();
     let n3 = start(3, &[]);
-    wait_until("n3 is in the mesh of n1", || is_alive(&n1, &n3));
+    wait_until("n3 is in the mesh of n1", TIMEOUT, || is_alive(&n1, &n3));
     [n1, n2, n3, n4].iter().for_each(|node| node.cluster.stop());
 }

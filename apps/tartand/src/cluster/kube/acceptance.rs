@@ -1,10 +1,10 @@
-//! The status of a ClusterNetwork: whether agents accept it, and the last version that they did accept.
+//! Reads and writes the status of a ClusterNetwork: whether agents accept it, and the last version that they accepted.
 //!
-//! That version is kept in the message of a condition, because Helm never upgrades the definition of a kind.
+//! That version is stored in a condition's message rather than in a new field, because Helm never upgrades a CRD.
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tartan_objects::apiserver::{KubeMeta, KubeStatus, StatusCondition, Truth, read};
+use tartan_objects::apiserver::{ConditionStatus, KubeMeta, KubeStatus, StatusCondition, read};
 use tartan_objects::network::{CONFIRM, ClusterNetwork, OMITTED_SETTINGS, Settings};
 use tartan_objects::object::{Object, ObjectKind};
 
@@ -20,7 +20,7 @@ struct Head {
     status: KubeStatus,
 }
 
-/// Reads a ClusterNetwork with its status.
+/// Parses a ClusterNetwork and its status.
 pub(super) fn proposal(object: &Value) -> Proposal {
     let Head { metadata, status } = Head::deserialize(object).unwrap_or_default();
     let KubeMeta { name, uid, generation, annotations, .. } = metadata;
@@ -30,13 +30,13 @@ pub(super) fn proposal(object: &Value) -> Proposal {
     let omitted = Settings::of(&json!({"spec": omitted}));
     let written = network(object.clone());
     let verdict = status.condition(ACCEPTED).filter(|it| it.observed_generation == Some(generation));
-    let is_accepted = verdict.map(|verdict| verdict.status == Truth::True);
+    let is_accepted = verdict.map(|verdict| verdict.status == ConditionStatus::True);
     let recorded = status.condition(LAST_ACCEPTED).and_then(|condition| {
         let spec: Value = serde_json::from_str(&condition.message).ok()?;
         let network = network(json!({"metadata": {"name": name}, "spec": spec})).ok()?;
         Some(Revision { generation: condition.observed_generation?, network })
     });
-    // Earlier releases wrote only the verdict.
+    // Earlier releases wrote only the `Accepted` condition, without `LastAccepted`.
     let is_unrecorded = is_accepted == Some(true) && recorded.is_none();
     let unrecorded =
         || Some(Revision { generation, network: written.clone().ok().filter(|_| is_unrecorded)? });
@@ -45,13 +45,13 @@ pub(super) fn proposal(object: &Value) -> Proposal {
     Proposal { uid, generation, written, last_accepted, published, is_confirmed, omitted }
 }
 
-/// Returns the conditions that publish a verdict.
+/// Returns the status conditions that show whether a network is accepted.
 pub(super) fn conditions(verdict: &Verdict) -> Vec<StatusCondition> {
     let Verdict { generation, refusal, in_force, .. } = verdict;
     let effect = if in_force.is_some() { "; the last accepted version stays in force" } else { "" };
     let (reason, message) = match refusal {
         None => (ACCEPTED, "the agents accepted this version".into()),
-        Some(Refusal::NotUnderstood(reason)) => ("NotUnderstood", format!("{reason}{effect}")),
+        Some(Refusal::Invalid(reason)) => ("NotUnderstood", format!("{reason}{effect}")),
         Some(Refusal::Conflict(reason)) => ("Conflict", format!("{reason}{effect}")),
         Some(Refusal::Held(reason)) => {
             ("Held", format!("the last accepted version stays in force, because {reason}"))

@@ -1,4 +1,4 @@
-//! What is behind Services, as EndpointSlices say it, for policies that name Services.
+//! Collects the backends of Services from EndpointSlices, for policy rules that refer to Services.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,31 +10,31 @@ use tartan_objects::service::Backend;
 
 use crate::cluster::kube::services::ServiceEndpoints;
 
-/// The backends of all Services, and which Services the agent has to know.
+/// The backends of all Services. Only those of Services that policies refer to are reported to the agent.
 #[derive(Default)]
 pub(super) struct Backends {
-    /// By Service, and by the name of the slice that has them.
+    /// The backends by Service, and then by the name of their EndpointSlice.
     slices: BTreeMap<ObjectName, BTreeMap<Box<str>, BTreeSet<Backend>>>,
-    /// The Service of each slice.
+    /// The Service that each EndpointSlice belongs to.
     services: BTreeMap<Box<str>, ObjectName>,
-    /// Those that a policy names, or has named.
+    /// The Services that any policy has referred to since the agent started.
     named: BTreeSet<ObjectName>,
 }
 
 impl Backends {
-    /// Notes the Services that an object names. Returns what is behind those that are new.
+    /// Records the Services that a policy refers to. Returns updates with the backends of the newly referenced ones.
     pub(super) fn note_object(&mut self, object: &PolicyObject) -> Vec<Update> {
         let new = named_by(object).filter(|service| self.named.insert(service.clone()));
         let new: Vec<ObjectName> = new.collect();
         new.into_iter().map(|service| self.update(service)).collect()
     }
 
-    /// Whether any policy names a Service.
+    /// Returns true if any policy has referred to a Service.
     pub(super) fn are_needed(&self) -> bool {
         !self.named.is_empty()
     }
 
-    /// Takes in a slice of a Service, or its deletion. Returns what the agent has to learn.
+    /// Records an EndpointSlice, or its deletion. Returns updates for the affected Services that policies refer to.
     pub(super) fn take(&mut self, slice: &str, endpoints: Option<&ServiceEndpoints>) -> Vec<Update> {
         let service = endpoints.and_then(|endpoints| endpoints.service().parse::<ObjectName>().ok());
         let old = match &service {
@@ -56,7 +56,7 @@ impl Backends {
         changed.into_iter().filter(|it| self.named.contains(it)).map(|it| self.update(it)).collect()
     }
 
-    /// An endpoint may be in two slices for a while.
+    /// Builds the update with a Service's backends, without duplicates: an endpoint can briefly be in two slices.
     fn update(&self, service: ObjectName) -> Update {
         let slices = self.slices.get(&service);
         let backends = slices.map(|slices| slices.values().flatten().copied().collect::<BTreeSet<_>>());
@@ -64,7 +64,7 @@ impl Backends {
     }
 }
 
-/// The Services that the rules of an object name.
+/// Returns the Services that a policy's rules refer to.
 fn named_by(object: &PolicyObject) -> impl Iterator<Item = ObjectName> {
     let (spec, namespace): (Option<&CalicoPolicySpec>, Option<&Name>) = match object {
         PolicyObject::CalicoNetworkPolicy(policy) => (Some(&policy.spec), Some(&policy.metadata.namespace)),
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn the_agent_learns_what_is_behind_services_that_policies_name() {
+    fn backends_are_reported_for_services_that_policies_refer_to() {
         let mut backends = Backends::default();
         let web: ObjectName = "shop/web".parse().unwrap();
         let backend = |address: &str, port| Backend { address: address.parse().unwrap(), protocol: 6, port };

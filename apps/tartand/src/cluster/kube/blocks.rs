@@ -1,10 +1,11 @@
-//! The blocks of this node: the ranges that the cluster gives its Node, or else AddressBlocks, which it claims.
+//! Claims and releases this node's address blocks. The node uses the `podCIDRs` of its Kubernetes Node if it has any,
+//! and otherwise creates AddressBlock objects.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use tartan_api::verb::LeftBlock;
+use tartan_api::verb::ReleasedBlock;
 use tartan_decide::{Claim, Update};
 use tartan_model::{Cidr, NetworkName, NodeId};
 use tartan_objects::apiserver::{AddressBlock, AddressBlockSpec, KubeNode};
@@ -13,46 +14,45 @@ use tartan_store_kube::{KubeClient, KubeError};
 use crate::cluster::ClusterEvent;
 use crate::cluster::kube::connection::Connection;
 use crate::cluster::kube::nodes::AddressSources;
-use crate::cluster::kube::{is_of_cluster, resources};
+use crate::cluster::kube::{may_use_pod_cidrs, resources};
 use crate::node::Identity;
 
-/// How long a cluster in which no node has addresses for pods yet may take to give its Nodes ranges. If they come later, the agent
-/// returns the blocks that it has claimed, each when no pod uses it.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Maximum time to wait for Kubernetes to assign `podCIDRs` in a new cluster, where no node has pod addresses yet. If
+/// they are assigned later, the agent releases each block that it has claimed as soon as no pod uses it.
+const POD_CIDR_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A change of this node's blocks.
+/// A pending change to this node's blocks.
 #[derive(Debug)]
 pub(super) enum BlockTask {
     Claim(Claim),
     Release(NetworkName, Cidr),
-    /// Write the node's id into a block that it claimed by an earlier one.
+    /// Write the node's current ID into a block that it claimed under a previous ID.
     Adopt(Box<AddressBlock>),
 }
 
-/// How a block becomes this node's.
+/// How this node obtains a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ClaimMethod {
-    /// The cluster has given it the range already.
+    /// The block is one of the Node's `podCIDRs`, so it already belongs to this node.
     TakeRange,
-    /// Of the nodes that create its AddressBlock the first one gets it.
+    /// Create an AddressBlock. If several nodes try, the first one gets the block.
     CreateBlock,
-    /// The cluster may still give the Node a range.
+    /// Wait, because Kubernetes may still assign `podCIDRs` to the Node.
     Wait,
 }
 
-/// The blocks, and what is to be changed about them.
+/// This node's address blocks, and the pending changes to them.
 pub(super) struct Blocks {
     identity: Identity,
-    /// The ranges of the Node (`spec.podCIDRs`).
     pod_cidrs: Vec<Cidr>,
-    /// Those of them that are blocks of this node.
+    /// The `podCIDRs` that this node uses as blocks.
     taken: BTreeSet<Cidr>,
     /// How other nodes get their blocks.
     sources: AddressSources,
-    /// When the initial sync ended.
+    /// The time at which the initial sync ended.
     synced: Option<Instant>,
     tasks: VecDeque<BlockTask>,
-    /// It was reported that the Node has no ranges.
+    /// True once the agent has reported that the Node has no `podCIDRs`.
     is_reported: bool,
 }
 
@@ -69,12 +69,11 @@ impl Blocks {
         }
     }
 
-    /// The ranges of the Node that are blocks of this node.
     pub(super) fn taken(&self) -> &BTreeSet<Cidr> {
         &self.taken
     }
 
-    /// Sets them to those that an earlier agent published.
+    /// Restores the `podCIDRs` in use from the NodeState that the previous agent published.
     pub(super) fn restore_taken(&mut self, ranges: &[Cidr]) {
         self.taken = ranges.iter().copied().collect();
     }
@@ -91,14 +90,15 @@ impl Blocks {
         self.tasks.push_back(task);
     }
 
-    /// Takes in the ranges of the Node. The agent knows them, too: it chooses again if its claims are answered.
+    /// Records the Node's `podCIDRs`. If they changed, cancels the pending claims for the network `default`, so that
+    /// the agent chooses its blocks again with the new ranges.
     pub(super) fn set_pod_cidrs(&mut self, ranges: Vec<Cidr>, connection: &Connection) {
         if self.pod_cidrs == ranges {
             return;
         }
         self.pod_cidrs = ranges;
         self.tasks.retain(|task| match task {
-            BlockTask::Claim(claim) if is_of_cluster(&claim.network) => {
+            BlockTask::Claim(claim) if may_use_pod_cidrs(&claim.network) => {
                 connection.report(ClusterEvent::ClaimAnswered(claim.clone()));
                 false
             }
@@ -106,29 +106,29 @@ impl Blocks {
         });
     }
 
-    /// Returns when something can be done.
+    /// Returns the time at which [`Blocks::write`] next has work to do.
     pub(super) fn due(&self, now: Instant) -> Option<Instant> {
         let waits = |task: &BlockTask| matches!(task, BlockTask::Claim(claim) if self.method(claim, now) == ClaimMethod::Wait);
         if !self.tasks.iter().all(waits) {
             return Some(now);
         }
-        let end = self.synced? + PATIENCE;
+        let end = self.synced? + POD_CIDR_TIMEOUT;
         (!self.tasks.is_empty() && !self.is_reported).then_some(end)
     }
 
     fn method(&self, claim: &Claim, now: Instant) -> ClaimMethod {
-        if !is_of_cluster(&claim.network) {
+        if !may_use_pod_cidrs(&claim.network) {
             return ClaimMethod::CreateBlock;
         }
         if self.pod_cidrs.contains(&claim.block) {
             return ClaimMethod::TakeRange;
         }
-        let is_new = self.synced.is_none_or(|synced| now < synced + PATIENCE) && !self.sources.blocks;
+        let is_new = self.synced.is_none_or(|synced| now < synced + POD_CIDR_TIMEOUT) && !self.sources.blocks;
         let may_get_range = self.pod_cidrs.is_empty() && (self.sources.pod_cidrs || is_new);
         if may_get_range { ClaimMethod::Wait } else { ClaimMethod::CreateBlock }
     }
 
-    /// Does what can be done, in its order.
+    /// Executes the pending tasks in order. Tasks that must wait for `podCIDRs` stay in the queue.
     pub(super) fn write(
         &mut self,
         client: &KubeClient,
@@ -139,7 +139,7 @@ impl Blocks {
         let mut waiting = VecDeque::new();
         let outcome = loop {
             let Some(task) = self.tasks.pop_front() else { break Ok(()) };
-            match self.carry_out(&task, client, owner, connection, now) {
+            match self.execute(&task, client, owner, connection, now) {
                 Ok(true) => {}
                 Ok(false) => waiting.push_back(task),
                 Err(error) => {
@@ -148,7 +148,8 @@ impl Blocks {
                 }
             }
         };
-        let is_late = !waiting.is_empty() && self.synced.is_some_and(|synced| now >= synced + PATIENCE);
+        let is_late =
+            !waiting.is_empty() && self.synced.is_some_and(|synced| now >= synced + POD_CIDR_TIMEOUT);
         if outcome.is_ok() && is_late && !std::mem::replace(&mut self.is_reported, true) {
             let name = &self.identity.name;
             connection.report(ClusterEvent::Rejected(format!(
@@ -161,8 +162,8 @@ impl Blocks {
         outcome
     }
 
-    /// Returns false if it has to wait.
-    fn carry_out(
+    /// Executes one task. Returns false if the task must wait for `podCIDRs`.
+    fn execute(
         &mut self,
         task: &BlockTask,
         client: &KubeClient,
@@ -189,7 +190,8 @@ impl Blocks {
                 connection.report(ClusterEvent::ClaimAnswered(claim.clone()));
             }
             BlockTask::Release(network, block) => {
-                // Reported from here: until the watch reports it, pods could get addresses from the block.
+                // Report the release now instead of waiting for the watch. Otherwise pods could still get addresses
+                // from the block in the meantime.
                 let is_released = self.release(client, network, *block)?;
                 let outcome = if is_released { Update::Returned } else { Update::NotReturned };
                 report(outcome(network.clone(), *block));
@@ -204,7 +206,7 @@ impl Blocks {
         Ok(true)
     }
 
-    /// Creates an AddressBlock; returns the node that has it.
+    /// Tries to create an AddressBlock. Returns the node that owns the block afterwards.
     fn create(
         &self,
         client: &KubeClient,
@@ -218,19 +220,19 @@ impl Blocks {
         if client.create(&resource, &object)? {
             return Ok(Some(*id));
         }
-        // It is this node's if an earlier answer was lost.
+        // The block exists already. It may belong to this node, if the response to an earlier attempt was lost.
         let found: Option<AddressBlock> = client.get(&resource, &object.metadata.name)?;
         Ok(found.map(|found| found.spec.node))
     }
 
-    /// Gives a block back; returns false if it is another node's.
+    /// Releases a block. Returns false if it belongs to another node.
     fn release(
         &mut self,
         client: &KubeClient,
         network: &NetworkName,
         block: Cidr,
     ) -> Result<bool, KubeError> {
-        if is_of_cluster(network) && self.taken.remove(&block) {
+        if may_use_pod_cidrs(network) && self.taken.remove(&block) {
             return Ok(true);
         }
         let (resource, name) = (resources::address_blocks(), AddressBlock::name(network, &block));
@@ -239,8 +241,8 @@ impl Blocks {
             && client.delete(&resource, &name, Some(&found.metadata.uid))?)
     }
 
-    /// Deletes all AddressBlocks of this node, and returns what they held.
-    pub(super) fn delete_all(&self, client: &KubeClient) -> Result<Vec<LeftBlock>, KubeError> {
+    /// Deletes all of this node's AddressBlocks, and returns their networks and ranges.
+    pub(super) fn delete_all(&self, client: &KubeClient) -> Result<Vec<ReleasedBlock>, KubeError> {
         let resource = resources::address_blocks();
         let all = client.list::<Value>(&resource)?.into_iter();
         let Identity { id, name, .. } = &self.identity;
@@ -249,7 +251,7 @@ impl Blocks {
         let mut deleted = Vec::new();
         for AddressBlock { metadata, spec, .. } in own {
             client.delete(&resource, &metadata.name, Some(&metadata.uid))?;
-            deleted.push(LeftBlock { network: spec.network, block: spec.cidr });
+            deleted.push(ReleasedBlock { network: spec.network, block: spec.cidr });
         }
         Ok(deleted)
     }
@@ -277,10 +279,10 @@ mod tests {
     }
 
     #[test]
-    fn a_node_waits_for_its_ranges_where_the_cluster_may_give_some() {
+    fn a_claim_waits_while_kubernetes_may_assign_pod_cidrs() {
         let (mut blocks, start) = (blocks(), Instant::now());
         blocks.note_sync(start);
-        let later = start + PATIENCE;
+        let later = start + POD_CIDR_TIMEOUT;
         let claim = claim_in("default");
         assert_eq!(blocks.method(&claim, start), ClaimMethod::Wait);
         assert_eq!(blocks.method(&claim, later), ClaimMethod::CreateBlock);
@@ -296,13 +298,13 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_is_answered_when_the_ranges_come() {
+    fn a_waiting_claim_ends_when_pod_cidrs_are_assigned() {
         let (mut blocks, start) = (blocks(), Instant::now());
         blocks.note_sync(start);
         let (report, events) = channel();
         let connection = Connection::new(EventSink::new(move |event| report.send(event).is_ok()));
         blocks.add(BlockTask::Claim(claim_in("default")));
-        assert_eq!(blocks.due(start), Some(start + PATIENCE));
+        assert_eq!(blocks.due(start), Some(start + POD_CIDR_TIMEOUT));
         blocks.set_pod_cidrs(vec!["10.244.3.0/24".parse().unwrap()], &connection);
         let answered = events.try_iter().next();
         assert!(

@@ -11,9 +11,9 @@ use crate::cluster::{ClusterEvent, EventSink};
 /// Reports events to the agent, and keeps the current failures.
 pub(super) struct Connection {
     events: EventSink,
-    /// By watch, or for the writer.
+    /// The current error of each failing watch, and of the writer, by name.
     failures: Mutex<BTreeMap<&'static str, String>>,
-    /// The agent has ended.
+    /// True once the agent has stopped receiving events.
     is_over: AtomicBool,
 }
 
@@ -28,13 +28,13 @@ impl Connection {
         }
     }
 
-    /// Whether the agent still listens.
+    /// Returns true if the agent still receives events.
     pub(super) fn is_open(&self) -> bool {
         !self.is_over.load(Ordering::Relaxed)
     }
 
     /// Sets or clears the failure of a watch or the writer, and reports the change.
-    pub(super) fn note(&self, part: &'static str, failure: Option<String>) {
+    pub(super) fn set_failure(&self, part: &'static str, failure: Option<String>) {
         let mut failures = self.failures();
         let before = match &failure {
             Some(why) => failures.insert(part, why.clone()),
@@ -50,7 +50,7 @@ impl Connection {
         self.report_state(&failures);
     }
 
-    /// Reports whether everything works.
+    /// Reports the current state: available if no watch or write is failing, and otherwise unavailable.
     pub(super) fn confirm(&self) {
         self.report_state(&self.failures());
     }

@@ -1,5 +1,5 @@
-//! Nodes that still run flannel while a cluster moves from it node by node. flanneld and agents find each other by annotations of
-//! their Nodes (flannel, `pkg/subnet/kube` and `pkg/backend/vxlan`).
+//! Interoperates with nodes that still run flannel while a cluster migrates node by node. flanneld and Tartan's agents
+//! find each other through annotations on their Nodes (flannel, `pkg/subnet/kube` and `pkg/backend/vxlan`).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,7 +19,8 @@ struct Device {
     mac: Mac,
 }
 
-/// The names of the annotations for a family: the device, its underlay address, and the one that peers use instead.
+/// Returns the names of an address family's annotations: the VXLAN device, its underlay address, and an optional
+/// override for that address.
 const fn names(family: Family) -> [&'static str; 3] {
     match family {
         Family::Ipv4 => ["backend-data", "public-ip", "public-ip-overwrite"],
@@ -27,7 +28,8 @@ const fn names(family: Family) -> [&'static str; 3] {
     }
 }
 
-/// Returns a node of flannel as a peer with its range, for each family: flannel has a device for each.
+/// Converts a Node that runs flannel into peers, each with its pod range. There is one peer per address family, because
+/// flannel has one VXLAN device per family.
 pub(super) fn peers(node: &KubeNode) -> Vec<(Node, Cidr)> {
     Family::ALL.into_iter().filter_map(|family| peer(node, family)).collect()
 }
@@ -54,7 +56,7 @@ fn peer(node: &KubeNode, family: Family) -> Option<(Node, Cidr)> {
         labels: BTreeMap::new(),
         sleeve: None,
         unreachable: None,
-        // Whatever objects there are: flannel enforces no policies.
+        // List all object kinds as known, or the node would count as an old agent. flannel enforces no policies.
         knows: KNOWN_KINDS,
         health: None,
         loans: None,
@@ -62,21 +64,21 @@ fn peer(node: &KubeNode, family: Family) -> Option<(Node, Cidr)> {
     Some((peer, range))
 }
 
-/// Returns the id from which agents derive this address for the node's tunnel. None if there is no such id: the kernel gives
-/// devices locally administered addresses only.
+/// Returns a node ID from which agents derive `mac` as the node's VXLAN MAC address. Returns `None` unless `mac` is
+/// locally administered, as all addresses that the kernel generates are.
 fn id_of(mac: Mac) -> Option<NodeId> {
     let id = NodeId::from_bytes([mac.bytes().as_slice(), &Node::FLANNEL_ID].concat().try_into().ok()?);
     (Mac::of_node(&id) == mac).then_some(id)
 }
 
-/// Returns a merge patch for the `current` annotations of this node's Node. `vni` is `None` if no other node runs flannel.
+/// Returns a merge patch for the `current` annotations of the local Node. `vni` is `None` if no node runs flannel.
 pub(super) fn annotation_changes(
     current: &BTreeMap<String, String>,
     node: &Node,
     vni: Option<Vni>,
 ) -> BTreeMap<String, Option<String>> {
     let Some(vni) = vni else {
-        // Only what an agent has written is removed. flanneld may be about to take the node back.
+        // Remove the annotations only if Tartan wrote them, because flanneld may be about to take over this node again.
         let mac = Mac::of_node(&node.id).to_string();
         let is_own = current.iter().any(|(name, value)| name.starts_with(PREFIX) && value.contains(&mac));
         let written =

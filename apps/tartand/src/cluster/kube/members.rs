@@ -1,4 +1,4 @@
-//! Which nodes live: those whose kubelets renew their Lease.
+//! Determines which nodes are alive, by whether their kubelets renew their Leases.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -12,23 +12,23 @@ use tartan_store_kube::KubeClient;
 use crate::cluster::Members;
 use crate::cluster::kube::resources;
 
-/// How long a Lease is valid (`nodeLeaseDurationSeconds` of a kubelet, which renews it every quarter of that).
-const VALID: Duration = Duration::from_secs(40);
-/// How long a list of Leases is used again: a cluster has one for each node.
-const FRESH: Duration = Duration::from_secs(10);
+/// Time for which a Lease is valid. This is the kubelet's `nodeLeaseDurationSeconds`; it renews four times per period.
+const LEASE_DURATION: Duration = Duration::from_secs(40);
+/// Time for which the list of Leases is cached. Listing is expensive, because there is one Lease per node.
+const CACHE_TTL: Duration = Duration::from_secs(10);
 
-/// The Leases as they were read last.
+/// A cache of the kubelets' Leases.
 #[derive(Default)]
 pub(super) struct Heartbeats(Mutex<Leases>);
 
 #[derive(Default)]
 struct Leases {
     read: Option<Instant>,
-    /// By Node.
+    /// The last renewal of each Node's Lease, by Node name.
     renewals: BTreeMap<String, Renewal>,
 }
 
-/// The last renewal. Its time is by the clock of another machine, so it only tells one renewal from the next.
+/// A Lease's last renewal. `time` comes from another machine's clock, so it is used only to detect a new renewal.
 #[derive(Debug, Clone)]
 struct Renewal {
     time: String,
@@ -49,16 +49,16 @@ struct LeaseSpec {
 }
 
 impl Heartbeats {
-    /// Returns which of these nodes live, by the names of their Nodes; None if the API server does not say.
+    /// Returns those of `nodes` whose Lease is valid, or `None` if the Leases cannot be listed.
     pub(super) fn members(&self, client: &KubeClient, nodes: Vec<(String, NodeId)>) -> Option<Members> {
-        // Whoever else asks waits for the same answer.
+        // Hold the lock during the request, so that concurrent callers share its result.
         let mut leases = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if leases.read.is_none_or(|read| read.elapsed() >= FRESH) {
+        if leases.read.is_none_or(|read| read.elapsed() >= CACHE_TTL) {
             let found = client.list(&resources::heartbeats()).ok()?;
             leases.take(found, Instant::now());
         }
-        let living = nodes.into_iter().filter(|(name, _)| leases.is_valid(name, Instant::now()));
-        Some(Members(living.map(|(_, id)| id).collect()))
+        let alive = nodes.into_iter().filter(|(name, _)| leases.is_valid(name, Instant::now()));
+        Some(Members(alive.map(|(_, id)| id).collect()))
     }
 }
 
@@ -76,7 +76,7 @@ impl Leases {
     fn is_valid(&self, node: &str, now: Instant) -> bool {
         self.renewals
             .get(node)
-            .is_some_and(|renewal| now.saturating_duration_since(renewal.first_seen) < VALID)
+            .is_some_and(|renewal| now.saturating_duration_since(renewal.first_seen) < LEASE_DURATION)
     }
 }
 
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_lives_as_long_as_its_lease_is_renewed() {
+    fn a_node_is_alive_while_its_lease_is_renewed() {
         let lease = |node: &str, time: &str| {
             let lease = json!({"metadata": {"name": node}, "spec": {"renewTime": time}});
             serde_json::from_value::<Lease>(lease).unwrap()
@@ -95,7 +95,7 @@ mod tests {
         let (mut leases, start) = (Leases::default(), Instant::now());
         leases.take(vec![lease("n1", "a"), lease("n2", "a")], start);
         assert!(leases.is_valid("n1", start) && !leases.is_valid("n3", start));
-        let later = start + VALID;
+        let later = start + LEASE_DURATION;
         leases.take(vec![lease("n1", "b"), lease("n2", "a")], later);
         assert!(leases.is_valid("n1", later) && !leases.is_valid("n2", later));
     }

@@ -1,7 +1,7 @@
-//! The cluster's state in Kubernetes: agents share it in objects of `tartan.dev`, and people write with kubectl.
+//! The Kubernetes backend. Agents share state in `tartan.dev` custom resources, and users write objects with kubectl.
 //!
-//! Watches report on the client's thread, and one more thread writes. An agent whose API server is away goes on with all that it
-//! knows.
+//! Watches run on the client's thread, and a second thread does the writes. While the API server is unreachable, the
+//! agent keeps working with the last known state.
 
 mod acceptance;
 mod backends;
@@ -32,7 +32,7 @@ use std::thread;
 use anyhow::Context;
 use serde_json::Value;
 use tartan_api::rpc::{Failure, FailureCode};
-use tartan_api::verb::{Action, Left};
+use tartan_api::verb::{Action, LeaveResult};
 use tartan_model::{NetworkName, ProtocolNumber};
 use tartan_objects::apiserver::{ID_LABEL, NodeState, read};
 use tartan_objects::object::{Object, ObjectKind, PolicyObjectKind};
@@ -41,8 +41,8 @@ use tracing::{error, warn};
 
 use crate::cluster::entry::not_found;
 use crate::cluster::{
-    ClusterBackend, ClusterCommand, EventSink, IdentityTaken, KnownNodes, Members, NodeHealth, Removal,
-    ServiceTargets, Unconfirmed, Verdict,
+    ClusterBackend, ClusterCommand, EventSink, IdentityTaken, KnownNodes, Members, NodeHealth,
+    RemoveNodeError, ServiceTargets, Unconfirmed, Verdict,
 };
 use crate::node::Identity;
 use crate::reply::{error_chain, failure};
@@ -52,15 +52,15 @@ use nodes::{Nodes, StateOutcome};
 use notices::Notice;
 use reader::SharedReader;
 use services::{Service, ServiceEndpoints};
-use twins::Twins;
+use twins::GroupMerger;
 use writer::{Write, Writer};
 
-/// Whether Kubernetes may give pods of this network their ranges: it knows of one network only.
-fn is_of_cluster(network: &NetworkName) -> bool {
+/// Returns true for the network that may use the Nodes' `podCIDRs`. Kubernetes supports only one pod network.
+fn may_use_pod_cidrs(network: &NetworkName) -> bool {
     network.as_str() == "default"
 }
 
-/// The cluster's state in Kubernetes.
+/// The backend that keeps the cluster's state in the Kubernetes API.
 pub struct KubeCluster {
     identity: Identity,
     client: KubeClient,
@@ -71,10 +71,10 @@ pub struct KubeCluster {
 }
 
 impl KubeCluster {
-    /// Starts to follow the API server, and the thread that writes. An API server that cannot be reached is waited for.
+    /// Starts the watches and the writer thread. An unreachable API server is not an error: the watches keep retrying.
     ///
     /// # Errors
-    /// When the configuration is wrong, or with [`IdentityTaken`].
+    /// Fails if the configuration is invalid, or with [`IdentityTaken`] if another node has this node's ID.
     pub fn start(
         identity: &Identity,
         config: &KubeConfig,
@@ -111,9 +111,9 @@ impl KubeCluster {
         }))
     }
 
-    /// Lists objects of policies, each once if two groups have it.
+    /// Lists the policy objects of a kind. An object that exists in both of Calico's API groups is listed once.
     fn policies(&self, kind: PolicyObjectKind) -> Result<Vec<Object>, Failure> {
-        let mut twins = Twins::default();
+        let mut twins = GroupMerger::default();
         for (group, resource) in resources::of_policies(kind) {
             for object in self.client.list::<Value>(&resource).map_err(api_failure)? {
                 if let Ok(Object::Policy(object)) = read(ObjectKind::Policy(kind), object) {
@@ -158,7 +158,7 @@ impl ClusterBackend for KubeCluster {
         Ok(id.unwrap_or_else(|| known.into()))
     }
 
-    /// Of Pods only those of this node.
+    /// For Pods, returns only those on this node.
     fn get(&self, kind: ObjectKind, name: Option<&str>) -> Result<Vec<Object>, Failure> {
         let objects: Vec<Object> = match (kind, resources::of_kind(kind, self.identity.name.as_str())) {
             (ObjectKind::Policy(kind), _) => self.policies(kind)?,
@@ -176,7 +176,7 @@ impl ClusterBackend for KubeCluster {
         if named.is_empty() { Err(not_found(kind, name)) } else { Ok(named) }
     }
 
-    /// Asks for Services once: few clusters need the agent to follow them.
+    /// Lists the Services on each call, because in most clusters the agent does not watch them.
     fn service_at(
         &self,
         address: IpAddr,
@@ -185,7 +185,7 @@ impl ClusterBackend for KubeCluster {
     ) -> Result<Option<ServiceTargets>, Failure> {
         let services: Vec<Service> = self.client.list(&resources::services()).map_err(api_failure)?;
         let called = services.into_iter().filter(|service| service.addresses().contains(&address));
-        // Several may share an address, each with ports of its own.
+        // Several Services can share an address with different ports. Prefer the one that has this port.
         let Some(service) = called.min_by_key(|service| !service.has_port(protocol, port)) else {
             return Ok(None);
         };
@@ -221,14 +221,14 @@ impl ClusterBackend for KubeCluster {
         ))
     }
 
-    fn remove_node(&self, node: &str, _: KnownNodes) -> Result<Left, Removal> {
+    fn remove_node(&self, node: &str, _: KnownNodes) -> Result<LeaveResult, RemoveNodeError> {
         let Identity { id, name, .. } = &self.identity;
         if node == name.as_str() || node == id.to_string() {
-            return Err(Removal::This);
+            return Err(RemoveNodeError::LocalNode);
         }
         let advice =
             format!("if the machine of {node} is gone, delete its Node there: kubectl delete node {node}");
-        Err(Removal::Refused(use_kubectl(&advice)))
+        Err(RemoveNodeError::Refused(use_kubectl(&advice)))
     }
 
     fn servers(&self) -> Vec<String> {
@@ -239,17 +239,17 @@ impl ClusterBackend for KubeCluster {
         self.is_registered
     }
 
-    fn shows_health(&self) -> bool {
+    fn publishes_health(&self) -> bool {
         true
     }
 
-    fn show_health(&self, health: NodeHealth) {
+    fn publish_health(&self, health: NodeHealth) {
         self.write(Write::Health(health));
     }
 
-    fn show_verdict(&self, verdict: Verdict) {
-        if self.reader.lock().speaks_about(&verdict.uid) {
-            self.write(Write::Word(Notice::Verdict(Box::new(verdict))));
+    fn publish_verdict(&self, verdict: Verdict) {
+        if self.reader.lock().is_reporter_for(&verdict.uid) {
+            self.write(Write::Notice(Notice::Verdict(Box::new(verdict))));
         }
     }
 
@@ -258,7 +258,7 @@ impl ClusterBackend for KubeCluster {
     }
 }
 
-/// Returns whether the node's id is its own: of two nodes with one id the first one keeps it.
+/// Returns false if another node registered this node's ID first.
 fn has_id(identity: &Identity, client: &KubeClient) -> Result<bool, KubeError> {
     let resource = resources::node_states().with_label(ID_LABEL, &identity.id.to_string());
     let mut states: Vec<NodeState> = client.list(&resource)?;

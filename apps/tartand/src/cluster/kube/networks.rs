@@ -1,4 +1,4 @@
-//! ClusterNetworks as they were written. Agents create them again if they were deleted with the definition of their kind.
+//! Keeps a copy of each ClusterNetwork, so that the agent can recreate networks that were deleted with their CRD.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use tartan_store_kube::{KubeClient, KubeError};
 
 use crate::cluster::kube::resources;
 
-/// The networks that the API server has reported, and those of them to be created again.
+/// The networks that the API server has reported, and the names of those that must be recreated.
 #[derive(Default)]
 pub(super) struct Networks {
     written: BTreeMap<String, Value>,
@@ -16,7 +16,7 @@ pub(super) struct Networks {
 }
 
 impl Networks {
-    /// Takes in a network, or that somebody has deleted it.
+    /// Records a network, or its deletion by a user.
     pub(super) fn observe(&mut self, name: String, network: Option<Value>) {
         self.lost.remove(&name);
         match network {
@@ -25,17 +25,17 @@ impl Networks {
         }
     }
 
-    /// Notes that a network went with the definition of its kind.
-    pub(super) fn lose(&mut self, name: String) {
+    /// Marks a network for recreation, because it was deleted together with its CRD.
+    pub(super) fn mark_lost(&mut self, name: String) {
         self.lost.insert(name);
     }
 
-    /// Whether there is something to create.
+    /// Returns true if any network must be recreated.
     pub(super) fn has_lost(&self) -> bool {
         !self.lost.is_empty()
     }
 
-    /// Creates lost networks. One that is there already stays as it is.
+    /// Recreates the lost networks. A network that exists again already is left unchanged.
     pub(super) fn restore(&mut self, client: &KubeClient) -> Result<(), KubeError> {
         while let Some(name) = self.lost.first().cloned() {
             if let Some(network) = self.written.get(&name) {
@@ -47,7 +47,7 @@ impl Networks {
     }
 }
 
-/// Removes from an object what the API server and agents have added, so that it can be created again.
+/// Removes the status and the server-generated metadata from an object, so that it can be created again.
 fn as_written(mut object: Value) -> Value {
     let kind = ObjectKind::ClusterNetwork;
     let mut metadata = Map::new();
@@ -58,7 +58,7 @@ fn as_written(mut object: Value) -> Value {
     }
     if let Some(object) = object.as_object_mut() {
         object.remove("status");
-        // Lists leave these two out.
+        // The items of a list response lack `apiVersion` and `kind`.
         object.insert("apiVersion".into(), kind.api_version().into());
         object.insert("kind".into(), kind.name().into());
         object.insert("metadata".into(), metadata.into());

@@ -1,4 +1,4 @@
-//! Turns what agents publish of their nodes, blocks and pods into updates for this agent.
+//! Converts the NodeStates, AddressBlocks and NodeEndpoints that agents publish into updates for this agent.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -9,31 +9,32 @@ use tartan_model::{Cidr, Name, NetworkName, Node, NodeId};
 use tartan_objects::apiserver::{AddressBlock, AddressBlockSpec, NodeEndpoints, NodeState};
 use tartan_objects::object::{Object, ObjectKey, ObjectKind};
 
-use crate::cluster::kube::is_of_cluster;
+use crate::cluster::kube::may_use_pod_cidrs;
 use crate::node::Identity;
 
-/// How many agents tell people about an object. One may be dead, and thousands must not do it at once.
-const SPEAKERS: usize = 3;
+/// Number of agents that write Events and conditions for any one object. A single agent might be down, but thousands of
+/// agents must not write at once.
+const REPORTERS: usize = 3;
 
-/// The published state of all nodes, as far as later changes are compared with it.
+/// The parts of all nodes' published state that are needed to turn later changes into updates.
 pub(super) struct Nodes {
     identity: Identity,
-    /// The network that the ranges of Nodes (`podCIDRs`) belong to.
+    /// The network that the Nodes' `podCIDRs` belong to.
     network: Option<NetworkName>,
-    /// By the name of their Node.
+    /// The NodeStates, by Node name.
     states: BTreeMap<String, Published>,
-    /// By the name of their object.
+    /// The AddressBlocks, by object name.
     blocks: BTreeMap<String, AddressBlockSpec>,
-    /// Nodes that run flannel, by the name of their Node: for each family an id that stands for them, and their range.
+    /// The nodes that run flannel, by Node name. Each has a synthetic node ID and a pod range per address family.
     flannel: BTreeMap<String, Vec<(NodeId, Cidr)>>,
-    /// The node that a NodeEndpoints is about, by the name of that object.
+    /// The ID of the node that published each NodeEndpoints object, by object name.
     endpoints: BTreeMap<String, NodeId>,
 }
 
 struct Published {
     id: NodeId,
     pod_cidrs: Vec<Cidr>,
-    /// When it was published first, by the API server's clock.
+    /// The NodeState's `creationTimestamp`.
     created: String,
     has_calico_node: bool,
 }
@@ -41,9 +42,9 @@ struct Published {
 /// How nodes get addresses for their pods.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct AddressSources {
-    /// Some nodes use the ranges of their Nodes.
+    /// True if some node uses the `podCIDRs` of its Node.
     pub(super) pod_cidrs: bool,
-    /// Some nodes have claimed AddressBlocks.
+    /// True if some node has claimed an AddressBlock.
     pub(super) blocks: bool,
 }
 
@@ -51,9 +52,9 @@ pub(super) struct AddressSources {
 #[derive(Debug, PartialEq)]
 pub(super) enum StateOutcome {
     Updates(Vec<Update>),
-    /// It is this node's own, with an earlier id.
-    Former,
-    /// Another node had this node's id first: this machine was cloned from it.
+    /// The NodeState has this node's name but a previous ID, so it is ignored.
+    PreviousId,
+    /// Another node registered this node's ID first, so this machine is a clone of that node.
     IdTaken,
 }
 
@@ -69,8 +70,7 @@ impl Nodes {
         }
     }
 
-    /// This node's id.
-    pub(super) fn this(&self) -> NodeId {
+    pub(super) fn own_id(&self) -> NodeId {
         self.identity.id
     }
 
@@ -78,14 +78,14 @@ impl Nodes {
         name == self.identity.name.as_str()
     }
 
-    /// The ids of all nodes, each with the name of its Node.
+    /// Returns the Node name and the ID of every node, including those that run flannel.
     pub(super) fn ids(&self) -> Vec<(String, NodeId)> {
         let of_flannel =
             self.flannel.iter().flat_map(|(name, peers)| peers.iter().map(|(id, _)| (name.clone(), *id)));
         self.states.iter().map(|(name, state)| (name.clone(), state.id)).chain(of_flannel).collect()
     }
 
-    /// Returns the peers that stand for a Node that runs flannel, each with its range.
+    /// Returns the peers that represent a Node that runs flannel, each with its pod range.
     pub(super) fn flannel_peers(&self, name: &str) -> &[(NodeId, Cidr)] {
         self.flannel.get(name).map(Vec::as_slice).unwrap_or_default()
     }
@@ -94,23 +94,22 @@ impl Nodes {
         self.states.len()
     }
 
-    /// Whether some nodes run flannel.
     pub(super) fn has_flannel(&self) -> bool {
         !self.flannel.is_empty()
     }
 
-    /// Returns whether this node is one of the few whose agents tell people about the object with this uid.
-    pub(super) fn speaks_about(&self, uid: &str) -> bool {
+    /// Returns true if this agent is one of the few that write Events and conditions for the object with this UID. The
+    /// agents are chosen by rendezvous hashing.
+    pub(super) fn is_reporter_for(&self, uid: &str) -> bool {
         let rank = |node: &NodeId| {
             let mut hasher = DefaultHasher::new();
             (uid, node.bytes()).hash(&mut hasher);
             hasher.finish()
         };
         let own = rank(&self.identity.id);
-        self.states.values().filter(|state| rank(&state.id) < own).take(SPEAKERS).count() < SPEAKERS
+        self.states.values().filter(|state| rank(&state.id) < own).take(REPORTERS).count() < REPORTERS
     }
 
-    /// Returns how the known nodes get addresses for their pods.
     pub(super) fn address_sources(&self) -> AddressSources {
         AddressSources {
             pod_cidrs: self.states.values().any(|state| !state.pod_cidrs.is_empty()),
@@ -118,14 +117,14 @@ impl Nodes {
         }
     }
 
-    /// Takes in what the agent of a Node publishes, or that it is gone.
+    /// Records the NodeState of the Node `name`, or its deletion.
     pub(super) fn take_state(&mut self, name: &str, state: Option<NodeState>) -> StateOutcome {
         if let Some(state) = &state {
             let is_this = state.spec.node.id == self.identity.id;
             match (self.is_own(name), is_this) {
-                (true, false) => return StateOutcome::Former,
+                (true, false) => return StateOutcome::PreviousId,
                 (false, true) if self.is_before_own(name, state) => return StateOutcome::IdTaken,
-                // The other node is the clone, and has to choose a new id.
+                // The other node is the clone, and must choose a new ID.
                 (false, true) => return StateOutcome::Updates(Vec::new()),
                 _ => {}
             }
@@ -163,18 +162,20 @@ impl Nodes {
         self.states.values().any(|state| state.id == id)
     }
 
-    /// Whether another node with this node's id is older. The older one keeps the id.
+    /// Returns true if `other`, which has this node's ID, is older than this node's NodeState and so keeps the ID.
     fn is_before_own(&self, name: &str, other: &NodeState) -> bool {
         let own_name = self.identity.name.as_str();
         let own = self.states.get(own_name).map(|own| (own.created.as_str(), own_name));
         own.is_none_or(|own| (other.metadata.creation_timestamp.as_str(), name) < own)
     }
 
-    /// Returns the owner of a Node's range: the node that published it last, a node of flannel, or the one that claimed it.
-    /// `last` names the Node whose NodeState was published last.
+    /// Returns an update with the owner of a pod range. The owner is, in order of preference: a node that published the
+    /// range as a `podCIDR`, a node that runs flannel, or the node with its AddressBlock. `last` names the Node whose
+    /// NodeState was published last, which wins if several have the range.
     fn owner_of_pod_cidr(&self, range: Cidr, last: Option<&str>) -> Option<Update> {
         let has_it = |state: &&Published| state.pod_cidrs.contains(&range);
-        // Almost always it is that one: with thousands of nodes a search for each would take a good part of the agent's start.
+        // Try `last` first, as it is almost always the owner. With thousands of nodes, a linear search for each range
+        // would noticeably slow the agent's start.
         let last = last.and_then(|name| self.states.get(name)).filter(has_it);
         let owner = last.or_else(|| self.states.values().find(has_it)).map(|state| state.id);
         let network = self.network.clone()?;
@@ -184,7 +185,7 @@ impl Nodes {
         Some(Update::Block(network, range, owner))
     }
 
-    /// Takes in a node that runs flannel, as a peer with its range for each family; none if it does not any more.
+    /// Records the peers that represent a Node that runs flannel. `peers` is empty if the Node no longer runs flannel.
     pub(super) fn take_flannel(&mut self, name: &str, peers: Vec<(Node, Cidr)>) -> Vec<Update> {
         let peers = if self.is_own(name) { Vec::new() } else { peers };
         let new: Vec<(NodeId, Cidr)> = peers.iter().map(|(peer, range)| (peer.id, *range)).collect();
@@ -204,13 +205,14 @@ impl Nodes {
         self.blocks.get(&AddressBlock::name(network, &range)).map(|block| block.node)
     }
 
-    /// Returns the claim by which this node has got an AddressBlock; None if it is another node's.
+    /// Returns the claim that would recreate an AddressBlock, or `None` if this node does not own the block.
     pub(super) fn own_claim(&self, name: &str) -> Option<Claim> {
         let AddressBlockSpec { network, cidr, node, .. } = self.blocks.get(name)?;
         (*node == self.identity.id).then(|| Claim { network: network.clone(), block: *cidr })
     }
 
-    /// Takes in an AddressBlock, or its deletion. Returns the block if this node claimed it by an earlier id.
+    /// Records an AddressBlock, or its deletion. Returns the update of its owner, or else the block itself if this node
+    /// claimed it under a previous ID and must adopt it.
     pub(super) fn take_block(
         &mut self,
         name: &str,
@@ -225,7 +227,7 @@ impl Nodes {
         else {
             return (None, None);
         };
-        let by_cluster = is_of_cluster(network).then(|| self.owner_of_pod_cidr(*cidr, None)).flatten();
+        let by_cluster = may_use_pod_cidrs(network).then(|| self.owner_of_pod_cidr(*cidr, None)).flatten();
         let update = by_cluster.unwrap_or_else(|| {
             let owner = self.claimant(network, *cidr);
             Update::Block(network.clone(), *cidr, owner)
@@ -237,10 +239,10 @@ impl Nodes {
         (Some(update).filter(|_| former.is_none()), former)
     }
 
-    /// Takes in the pods' interfaces on another node, or that it publishes none any more.
+    /// Records another node's NodeEndpoints object, which lists its pods' interfaces, or the object's deletion.
     pub(super) fn take_endpoints(&mut self, name: &str, endpoints: Option<NodeEndpoints>) -> Vec<Update> {
         let id = endpoints.as_ref().and_then(|endpoints| endpoints.metadata.node_id());
-        // Only this node publishes its own pods.
+        // Ignore an object with this node's ID: no other node may publish this node's pods.
         let id = id.filter(|id| *id != self.identity.id);
         let old = match id {
             Some(id) => self.endpoints.insert(name.into(), id),
@@ -264,13 +266,13 @@ mod tests {
     const THIRD: NodeId = NodeId::from_bytes([3; 16]);
     const RANGE: &str = "10.244.3.0/24";
 
-    /// What the agent of the node `n1` knows.
+    /// Returns the empty state of the agent on node `n1`.
     fn nodes() -> Nodes {
         let (name, machine) = ("n1".parse().unwrap(), Fingerprint::default());
         Nodes::new(Identity { id: OWN, name, machine, is_original: true })
     }
 
-    /// A node that was published first in this year.
+    /// Returns a NodeState that was created in `year`.
     fn state(name: &str, id: NodeId, year: u16) -> Option<NodeState> {
         let state = json!({
             "apiVersion": "tartan.dev/v1alpha1",
@@ -296,7 +298,7 @@ mod tests {
         let mut nodes = nodes();
         assert!(updates(nodes.take_state("n2", state("n2", OTHER, 2026))).contains(&owner(Some(OTHER))));
         assert!(nodes.address_sources().pod_cidrs);
-        // The cluster gives it to another Node when the first one is deleted, which may be reported later.
+        // Kubernetes reassigns the range when its Node is deleted, but the watch may report the deletion later.
         assert!(updates(nodes.take_state("n3", state("n3", THIRD, 2026))).contains(&owner(Some(THIRD))));
         let gone = updates(nodes.take_state("n2", None));
         assert_eq!(gone, [Update::Node(OTHER, None), owner(Some(THIRD))]);
@@ -309,7 +311,7 @@ mod tests {
         nodes.take_state("n2", state("n2", OTHER, 2026));
         let replaced = updates(nodes.take_state("n2", state("n2", THIRD, 2026)));
         assert!(replaced.contains(&Update::Node(OTHER, None)) && replaced.contains(&owner(Some(THIRD))));
-        assert_eq!(nodes.take_state("n1", state("n1", OTHER, 2026)), StateOutcome::Former);
+        assert_eq!(nodes.take_state("n1", state("n1", OTHER, 2026)), StateOutcome::PreviousId);
     }
 
     #[test]
@@ -340,14 +342,14 @@ mod tests {
     }
 
     #[test]
-    fn few_agents_tell_people_about_an_object() {
+    fn only_a_few_agents_report_on_each_object() {
         let mut nodes = nodes();
-        assert!(nodes.speaks_about("u"));
+        assert!(nodes.is_reporter_for("u"));
         for number in 2..100 {
             let name = format!("n{number}");
             nodes.take_state(&name, state(&name, NodeId::from_bytes([number; 16]), 2026));
         }
-        let about = (0..1000).filter(|uid| nodes.speaks_about(&uid.to_string())).count();
+        let about = (0..1000).filter(|uid| nodes.is_reporter_for(&uid.to_string())).count();
         assert!((1..200).contains(&about), "{about} of 1000");
     }
 }

@@ -1,13 +1,14 @@
-//! Writes the health of the node, and whether objects are understood, into conditions and Events.
+//! Publishes the node's health, networks' acceptance, and errors in policies as Kubernetes conditions and Events.
 //!
-//! Every change of a NodeState is sent to all agents, and Events cost the API server. So problems are shown only if they last.
+//! Every change of a NodeState is sent to all agents, and Events load the API server. So health problems are published
+//! only if they persist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tartan_api::verb::ConditionRow;
-use tartan_objects::apiserver::{KubeNode, NodeState, StatusCondition, Truth};
+use tartan_objects::apiserver::{ConditionStatus, KubeNode, NodeState, StatusCondition};
 use tartan_objects::object::ObjectKind;
 use tartan_store_kube::{KubeClient, KubeError};
 
@@ -17,48 +18,50 @@ use crate::cluster::{NodeHealth, Verdict};
 use crate::node::random_u64;
 use crate::state::time_of;
 
-/// How long something has to be wrong, or right again, before it is shown.
-const SETTLED: Duration = Duration::from_secs(15);
-/// The shortest time between two writes of a node's health.
-const PAUSE: Duration = Duration::from_secs(60);
-/// Agents wait a random time up to this, in milliseconds, before they write about an object: mostly one of them does then.
-const SPREAD_MS: u64 = 2000;
-/// The Node condition by which clouds keep pods off a node until its network works.
+/// Time for which the node's health must stay unchanged before it is published.
+const SETTLE_TIME: Duration = Duration::from_secs(15);
+/// Minimum interval between two writes of the node's health.
+const HEALTH_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum random delay in milliseconds before writing an Event or condition, so that usually one agent writes it.
+const JITTER_MS: u64 = 2000;
+/// The Node condition that cloud providers set to keep pods off a node until its network works.
 const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
-/// The reason that Calico's agent gives in it when it ends, and that nobody takes back where Calico is removed.
+/// The reason with which calico-node sets `NetworkUnavailable` on exit. Nothing resets it after Calico is uninstalled.
 const LEFT_BY_CALICO: &str = "CalicoIsDown";
-/// The field manager of verdicts. With the usual one, an agent of an earlier release would remove the last accepted version.
+/// The server-side apply field manager for a network's status. With the default manager, a write by an agent of an
+/// earlier release would remove the last accepted version.
 const VERDICT_MANAGER: &str = "tartand-verdict";
-/// The condition of a NodeState.
+/// The type of the NodeState condition that shows the node's health.
 const READY: &str = "Ready";
-/// The longest message of an event (Kubernetes API, events.k8s.io/v1).
+/// Maximum length of an Event's message in bytes (Kubernetes API, events.k8s.io/v1).
 const MAX_MESSAGE: usize = 1024;
 
-/// Conditions and Events to write, and those written last.
+/// The conditions and Events that are waiting to be written, and those that were written last.
 #[derive(Default)]
 pub(super) struct Notices {
-    /// The node's health, and since when it has had the same reasons.
+    /// The node's health, and the time when its set of reasons last changed.
     health: Option<(NodeHealth, Instant)>,
-    /// The reasons that were shown last, and when that was.
+    /// The reason codes that were published last, and the time of that write.
     shown: Option<(BTreeSet<String>, Instant)>,
-    /// The uid of the Node whose NetworkUnavailable was set to false.
+    /// The UID of the Node on which this agent has set `NetworkUnavailable` to false.
     cleared: Option<String>,
-    /// Objects to write about, by uid.
-    words: BTreeMap<String, Word>,
-    /// The last verdict that this agent has published, by uid. Agents that disagree must not overwrite each other for ever.
+    /// The unwritten Events and conditions, by object UID.
+    pending: BTreeMap<String, PendingNotice>,
+    /// The last acceptance or refusal that this agent published, by network UID. Each is written only once, so that
+    /// agents that disagree do not overwrite each other forever.
     verdicts: BTreeMap<String, (i64, bool)>,
 }
 
-struct Word {
+struct PendingNotice {
     notice: Notice,
     due: Instant,
 }
 
-/// Something to write about an object.
+/// An Event or a status condition to write for an object.
 pub(super) enum Notice {
-    /// An object of policies is not understood, and why.
-    Complaint(Subject, String),
-    /// Whether a ClusterNetwork is accepted.
+    /// An Event that a policy object is invalid, with the error message.
+    InvalidPolicy(Subject, String),
+    /// The conditions that show whether a ClusterNetwork is accepted.
     Verdict(Box<Verdict>),
 }
 
@@ -71,45 +74,45 @@ impl Notices {
         self.health = Some((health, since));
     }
 
-    /// Takes in this node's NodeState as the API server has it. One that was created again does not show the node's health.
+    /// Handles a change of this node's NodeState. If it was recreated, the node's health must be published again.
     pub(super) fn observe_state(&mut self, state: Option<&NodeState>) {
         if state.is_none_or(|state| state.status.condition(READY).is_none()) {
             self.shown = None;
         }
     }
 
-    /// Schedules a notice about an object, unless another agent has written it.
-    pub(super) fn take_word(&mut self, notice: Notice, now: Instant) {
+    /// Schedules an Event or condition after a random delay, or cancels it if any agent has already written it.
+    pub(super) fn schedule(&mut self, notice: Notice, now: Instant) {
         let (uid, is_written) = match &notice {
-            Notice::Complaint(subject, _) => (subject.uid.clone(), false),
+            Notice::InvalidPolicy(subject, _) => (subject.uid.clone(), false),
             Notice::Verdict(verdict) => {
                 let is_own = self.verdicts.get(&verdict.uid) == Some(&summary(verdict));
                 (verdict.uid.clone(), verdict.is_published || is_own)
             }
         };
         if is_written {
-            self.words.remove(&uid);
+            self.pending.remove(&uid);
             return;
         }
-        let due = now + Duration::from_millis(random_u64() % SPREAD_MS);
-        self.words.insert(uid, Word { notice, due });
+        let due = now + Duration::from_millis(random_u64() % JITTER_MS);
+        self.pending.insert(uid, PendingNotice { notice, due });
     }
 
-    /// Returns when there is something to write. A node's health needs a NodeState to be shown in.
+    /// Returns the time of the next write. The health can be written only once the NodeState exists (`has_state`).
     pub(super) fn due(&self, has_state: bool) -> Option<Instant> {
-        let words = self.words.values().map(|word| word.due);
-        words.chain(self.health_due().filter(|_| has_state)).min()
+        let pending = self.pending.values().map(|entry| entry.due);
+        pending.chain(self.health_due().filter(|_| has_state)).min()
     }
 
     fn health_due(&self) -> Option<Instant> {
         let (health, since) = self.health.as_ref()?;
         let shown = self.shown.as_ref();
         let is_shown = shown.is_some_and(|(reasons, _)| *reasons == codes(health));
-        let earliest = shown.map_or(*since, |(_, at)| *at + PAUSE);
-        (!is_shown).then(|| earliest.max(*since + SETTLED))
+        let earliest = shown.map_or(*since, |(_, at)| *at + HEALTH_INTERVAL);
+        (!is_shown).then(|| earliest.max(*since + SETTLE_TIME))
     }
 
-    /// Writes what is due. If the API server refuses one notice, the others are still written.
+    /// Writes the conditions and Events that are due. If the API server refuses one, the others are still written.
     pub(super) fn write(
         &mut self,
         client: &KubeClient,
@@ -122,15 +125,15 @@ impl Notices {
             Some(state) => self.show_health(client, node, state, now),
             None => Ok(()),
         };
-        cleared.and(shown).and(self.say_words(client, now))
+        cleared.and(shown).and(self.write_pending(client, now))
     }
 
-    fn say_words(&mut self, client: &KubeClient, now: Instant) -> Result<(), KubeError> {
-        let is_due = |(_, word): &(&String, &Word)| word.due <= now;
-        while let Some(uid) = self.words.iter().find(is_due).map(|(uid, _)| uid.clone()) {
-            let Some(word) = self.words.remove(&uid) else { break };
-            let outcome = match &word.notice {
-                Notice::Complaint(subject, why) => complain(client, subject, why),
+    fn write_pending(&mut self, client: &KubeClient, now: Instant) -> Result<(), KubeError> {
+        let is_due = |(_, entry): &(&String, &PendingNotice)| entry.due <= now;
+        while let Some(uid) = self.pending.iter().find(is_due).map(|(uid, _)| uid.clone()) {
+            let Some(entry) = self.pending.remove(&uid) else { break };
+            let outcome = match &entry.notice {
+                Notice::InvalidPolicy(subject, why) => report_invalid_policy(client, subject, why),
                 Notice::Verdict(verdict) => publish(client, verdict).map(|()| {
                     self.verdicts.insert(uid.clone(), summary(verdict));
                 }),
@@ -139,10 +142,10 @@ impl Notices {
                 Err(error)
                     if error.refusal().is_none_or(|refusal| refusal.code == 429 || refusal.code >= 500) =>
                 {
-                    self.words.insert(uid, word);
+                    self.pending.insert(uid, entry);
                     return Err(error);
                 }
-                // The object may be gone.
+                // Do not retry after other client errors, because the object may have been deleted.
                 outcome => outcome?,
             }
         }
@@ -169,12 +172,12 @@ impl Notices {
         Ok(())
     }
 
-    /// Whether NetworkUnavailable has to be set to false. That is done once for each Node, since a cloud may mean it, but each time
-    /// that Calico has left it.
+    /// Returns true if `NetworkUnavailable` must be set to false. This is done only once per Node, because a cloud
+    /// provider may set it again on purpose. A condition that Calico left behind is cleared every time.
     fn is_unavailable(&self, node: &KubeNode) -> bool {
-        let said = node.status.condition(NETWORK_UNAVAILABLE);
-        let is_false = said.is_some_and(|said| said.status == Truth::False);
-        let is_left = said.is_some_and(|said| said.reason == LEFT_BY_CALICO);
+        let condition = node.status.condition(NETWORK_UNAVAILABLE);
+        let is_false = condition.is_some_and(|condition| condition.status == ConditionStatus::False);
+        let is_left = condition.is_some_and(|condition| condition.reason == LEFT_BY_CALICO);
         !is_false && (is_left || self.cleared.as_ref() != Some(&node.metadata.uid))
     }
 
@@ -191,15 +194,15 @@ impl Notices {
             kind: READY.into(),
             status: first.is_none().into(),
             reason: first.map_or_else(|| READY.into(), |reason| reason.code.clone()),
-            message: in_words(&health.reasons),
+            message: health_message(&health.reasons),
             ..StatusCondition::default()
         };
-        let condition = timed(condition, state.status.condition(READY));
+        let condition = with_transition_time(condition, state.status.condition(READY));
         let name = &node.metadata.name;
         let status = with_status("NodeState", name, &[condition]);
         client.apply_status(&resources::node_states(), name, &status)?;
         let shown = self.shown.replace((reasons, now)).map(|(shown, _)| shown).unwrap_or_default();
-        // An event that is lost is in the status.
+        // Events that fail are not retried, because the status has the same information.
         for reason in health.reasons.iter().filter(|reason| !shown.contains(&reason.code)) {
             let about = json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": node.metadata.uid});
             let metadata = json!({"generateName": "tartan-", "namespace": "default"});
@@ -214,9 +217,10 @@ fn summary(verdict: &Verdict) -> (i64, bool) {
     (verdict.generation, verdict.refusal.is_none())
 }
 
-/// Writes a verdict into the status of a network.
+/// Writes into a network's status whether it is accepted.
 fn publish(client: &KubeClient, verdict: &Verdict) -> Result<(), KubeError> {
-    let conditions: Vec<_> = acceptance::conditions(verdict).into_iter().map(|it| timed(it, None)).collect();
+    let conditions: Vec<_> =
+        acceptance::conditions(verdict).into_iter().map(|it| with_transition_time(it, None)).collect();
     let name = verdict.name.as_str();
     client.apply_status_as(
         VERDICT_MANAGER,
@@ -226,15 +230,14 @@ fn publish(client: &KubeClient, verdict: &Verdict) -> Result<(), KubeError> {
     )
 }
 
-/// Creates an Event about an object of policies that is not understood.
-fn complain(client: &KubeClient, subject: &Subject, why: &str) -> Result<(), KubeError> {
+fn report_invalid_policy(client: &KubeClient, subject: &Subject, why: &str) -> Result<(), KubeError> {
     let Subject { kind, name, uid, generation } = subject;
     let in_namespace = name.split_once('/').map(|(place, name)| (Some(place), name));
     let (place, name) = in_namespace.unwrap_or((None, name.as_str()));
     let about = json!({
         "apiVersion": kind.api_version(), "kind": kind.name(), "namespace": place, "name": name, "uid": uid,
     });
-    // Where Events about objects are that live in none.
+    // Events for cluster-scoped objects belong in the namespace `default`.
     let namespace = place.unwrap_or("default");
     // All agents use the same name, so that only one of them creates the Event.
     let metadata = json!({"name": format!("tartan-{uid}-{generation}"), "namespace": namespace});
@@ -254,13 +257,13 @@ fn codes(health: &NodeHealth) -> BTreeSet<String> {
     health.reasons.iter().map(|reason| reason.code.clone()).collect()
 }
 
-fn in_words(reasons: &[ConditionRow]) -> String {
+fn health_message(reasons: &[ConditionRow]) -> String {
     if reasons.is_empty() {
-        // Kubernetes 1.20 takes an applied text without content for none at all, and refuses that.
+        // In server-side apply, Kubernetes 1.20 treats an empty string as a missing value and rejects it.
         return "no problems found".into();
     }
-    let words: Vec<&str> = reasons.iter().map(|reason| reason.message.as_str()).collect();
-    shortened(&words.join("; "))
+    let messages: Vec<&str> = reasons.iter().map(|reason| reason.message.as_str()).collect();
+    shortened(&messages.join("; "))
 }
 
 fn shortened(text: &str) -> String {
@@ -272,8 +275,8 @@ fn shortened(text: &str) -> String {
         .collect()
 }
 
-/// Completes the condition with the time at which its status changed last.
-fn timed(condition: StatusCondition, before: Option<&StatusCondition>) -> StatusCondition {
+/// Sets the condition's `lastTransitionTime`: to the time in `before` if the status is unchanged, and otherwise to now.
+fn with_transition_time(condition: StatusCondition, before: Option<&StatusCondition>) -> StatusCondition {
     let before =
         before.filter(|before| before.status == condition.status && !before.last_transition_time.is_empty());
     let last_transition_time =
@@ -281,7 +284,7 @@ fn timed(condition: StatusCondition, before: Option<&StatusCondition>) -> Status
     StatusCondition { last_transition_time, ..condition }
 }
 
-/// Builds an object that only has a status with these conditions.
+/// Builds an object for server-side apply that contains only these status conditions.
 fn with_status(kind: &str, name: &str, conditions: &[StatusCondition]) -> Value {
     let status = json!({"conditions": conditions});
     json!({"apiVersion": "tartan.dev/v1alpha1", "kind": kind, "metadata": {"name": name}, "status": status})
@@ -304,7 +307,6 @@ fn event(metadata: Value, about: &Value, reason: &str, message: &str) -> Value {
     })
 }
 
-/// Returns a warning about a Service.
 pub(super) fn service_event(
     (namespace, name): (&str, &str),
     uid: &str,
@@ -326,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_has_lasted_is_shown_and_that_rarely() {
+    fn health_is_debounced_and_rate_limited() {
         let (mut notices, start) = (Notices::default(), Instant::now());
         let after = |seconds: u64| start + Duration::from_secs(seconds);
         notices.take_health(health(&["A"]), start);
@@ -358,11 +360,11 @@ mod tests {
         notices.observe_state(Some(&state(json!([{"type": "Ready", "status": "True"}]))));
         assert_eq!(notices.due(true), None);
         notices.observe_state(Some(&state(json!([]))));
-        assert_eq!(notices.due(true), Some(start + SETTLED));
+        assert_eq!(notices.due(true), Some(start + SETTLE_TIME));
     }
 
     #[test]
-    fn a_node_that_calico_has_left_is_made_available_again() {
+    fn network_unavailable_is_cleared_once_or_whenever_calico_left_it() {
         let is_unavailable = |cleared: Option<&str>, status: &str, reason: &str| {
             let condition = json!({"type": NETWORK_UNAVAILABLE, "status": status, "reason": reason});
             let node = json!({"metadata": {"name": "n1", "uid": "u"}, "status": {"conditions": [condition]}});
@@ -377,18 +379,18 @@ mod tests {
     }
 
     #[test]
-    fn what_another_agent_has_said_is_not_said_again() {
+    fn a_verdict_that_another_agent_published_is_not_written_again() {
         let (mut notices, now) = (Notices::default(), Instant::now());
         let verdict = |generation: i64, is_published: bool| {
             let (name, uid) = ("default".parse().unwrap(), "u".into());
             let verdict = Verdict { name, uid, generation, refusal: None, in_force: None, is_published };
             Notice::Verdict(Box::new(verdict))
         };
-        notices.take_word(verdict(1, false), now);
-        notices.take_word(verdict(2, false), now);
-        assert_eq!(notices.words.len(), 1, "only the last state matters");
-        assert!(notices.due(true).is_some_and(|due| due < now + Duration::from_millis(SPREAD_MS)));
-        notices.take_word(verdict(2, true), now);
+        notices.schedule(verdict(1, false), now);
+        notices.schedule(verdict(2, false), now);
+        assert_eq!(notices.pending.len(), 1, "only the last state matters");
+        assert!(notices.due(true).is_some_and(|due| due < now + Duration::from_millis(JITTER_MS)));
+        notices.schedule(verdict(2, true), now);
         assert_eq!(notices.due(true), None);
     }
 

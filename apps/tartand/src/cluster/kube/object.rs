@@ -1,37 +1,35 @@
-//! Reads objects that people write from the API server's JSON.
+//! Parses the objects that users write, from the API server's JSON.
 
 use std::net::IpAddr;
 
 use serde::Deserialize;
 use serde_json::Value;
 use tartan_decide::Update;
-use tartan_objects::apiserver::{KubeMeta, closed_object, closed_policy, read, read_pod};
+use tartan_objects::apiserver::{KubeMeta, fail_closed_object, fail_closed_policy, read, read_pod};
 use tartan_objects::object::{Object, ObjectKind, PolicyObjectKind};
 use tartan_store_kube::RawValue;
 
-/// An object as it was read.
 #[derive(Debug, Default)]
 pub(super) struct ReadObject {
-    /// What the agent learns by it; None if it is not understood.
+    /// The update for the agent, or `None` if the object is invalid and has no fail-closed replacement.
     pub(super) update: Option<Update>,
-    /// Why the object is not understood. The update of a policy is then one that allows no more than what is understood of it.
+    /// The error message if the object is invalid. For a policy, `update` then holds a stricter replacement that allows
+    /// no more than the policy's valid parts.
     pub(super) complaint: Option<String>,
-    /// The object's identity, if agents write whether they understand it.
+    /// The object's identity, if it is an invalid policy that agents must post an Event for.
     pub(super) subject: Option<Subject>,
-    /// The addresses of a Pod that runs.
+    /// The object's addresses, if it is a running Pod.
     pub(super) addresses: Vec<IpAddr>,
 }
 
-/// Identifies an object that agents write a notice about.
+/// Identifies an object that agents post an Event for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Subject {
-    /// Its kind, one of policies.
+    /// The kind, which is always a policy kind.
     pub(super) kind: ObjectKind,
-    /// Its name, behind its namespace and a slash if it lives in one.
+    /// `NAMESPACE/NAME`, or only the name for a cluster-scoped object.
     pub(super) name: String,
-    /// Distinguishes it from others of its name.
     pub(super) uid: String,
-    /// Counts what people have changed of it.
     pub(super) generation: i64,
 }
 
@@ -40,24 +38,24 @@ struct Head {
     metadata: KubeMeta,
 }
 
-/// Reads an object of a kind. A policy that is not understood is replaced by a stricter one, if it is known whom it is about.
+/// Parses an object. An invalid policy is replaced by a stricter one, provided that its selector can be parsed.
 pub(super) fn read_object(kind: ObjectKind, text: &RawValue) -> ReadObject {
     let value = || serde_json::from_str::<Value>(text.get()).unwrap_or_default();
-    let (update, complaint) = match understand(kind, value()) {
+    let (update, complaint) = match parse_update(kind, value()) {
         Ok(update) => (Some(update), None),
         Err(complaint) if kind == ObjectKind::NetworkPolicy => {
-            let closed = closed_policy(&value()).map(Object::NetworkPolicy);
+            let closed = fail_closed_policy(&value()).map(Object::NetworkPolicy);
             (closed.and_then(|policy| Update::from_object(policy).ok()), Some(complaint))
         }
         Err(complaint) => {
             let closed = match kind {
-                ObjectKind::Policy(kind) => closed_object(kind, &value()).map(Object::Policy),
+                ObjectKind::Policy(kind) => fail_closed_object(kind, &value()).map(Object::Policy),
                 _ => None,
             };
             (closed.and_then(|object| Update::from_object(object).ok()), Some(complaint))
         }
     };
-    // Istio says itself what is wrong with its objects, and without a service mesh nobody asks for them here.
+    // Post no Events for Istio's objects: Istio reports their errors, and they are unused without a service mesh.
     let is_istios = kind == ObjectKind::Policy(PolicyObjectKind::AuthorizationPolicy);
     let is_policy = matches!(kind, ObjectKind::NetworkPolicy | ObjectKind::Policy(_)) && !is_istios;
     let is_closed = is_policy && complaint.is_some();
@@ -66,8 +64,8 @@ pub(super) fn read_object(kind: ObjectKind, text: &RawValue) -> ReadObject {
     ReadObject { update, complaint, subject, addresses }
 }
 
-/// The addresses that a Pod has while its containers run, and nobody has asked to delete it. Those of a pod on the node's
-/// network are not its own.
+/// Returns a Pod's addresses if it is running and is not being deleted. Returns none for a `hostNetwork` Pod, whose
+/// addresses belong to the node.
 fn addresses(text: &RawValue) -> Vec<IpAddr> {
     let Ok(PodLife { metadata, spec, status }) = serde_json::from_str(text.get()) else { return Vec::new() };
     let runs = status.phase.as_deref() == Some("Running") && metadata.deletion_timestamp.is_none();
@@ -111,7 +109,7 @@ struct PodIp {
     ip: String,
 }
 
-fn understand(kind: ObjectKind, value: Value) -> Result<Update, String> {
+fn parse_update(kind: ObjectKind, value: Value) -> Result<Update, String> {
     if kind == ObjectKind::Pod {
         return read_pod(value).map(|(name, pod)| Update::Pod(name, Some(pod)));
     }
@@ -154,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn people_learn_of_policies_that_are_not_understood() {
+    fn an_invalid_policy_is_reported_and_fails_closed() {
         let policy = |spec: &str| {
             let text =
                 format!(r#"{{"metadata":{{"name":"web","namespace":"shop","uid":"u"}},"spec":{spec}}}"#);

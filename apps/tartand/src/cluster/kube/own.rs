@@ -1,4 +1,4 @@
-//! The objects that this node publishes, its NodeState and its NodeEndpoints: as they should be, and as the API server has them.
+//! Keeps this node's NodeState and NodeEndpoints objects on the API server equal to their desired state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -12,20 +12,20 @@ use tartan_store_kube::{KubeClient, KubeError, Resource};
 
 use crate::cluster::kube::resources;
 
-/// The shortest time between two writes of the NodeEndpoints, which the API server sends to every node.
-const ENDPOINTS_PAUSE: Duration = Duration::from_secs(1);
-/// The same of the NodeState, which hardly changes.
-const STATE_PAUSE: Duration = Duration::from_millis(200);
+/// Minimum interval between two writes of the NodeEndpoints. The API server sends each write to every node.
+const ENDPOINTS_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum interval between two writes of the NodeState, which rarely changes.
+const STATE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What this node publishes.
+/// The desired and observed state of the objects that this node publishes.
 pub(super) struct OwnObjects {
     id: NodeId,
-    /// None until the agent has decided it.
+    /// `None` until the agent has computed this node's entry.
     node: Option<Node>,
-    /// The ranges of the Node from which pods have addresses.
+    /// The Node's `podCIDRs` that this node uses as address blocks.
     pod_cidrs: BTreeSet<Cidr>,
     endpoints: BTreeMap<AttachmentKey, PublishedEndpoint>,
-    /// The interfaces whose last change is not written yet.
+    /// The interfaces whose last change has not been written yet.
     changed: BTreeSet<AttachmentKey>,
     state_object: OwnObject<NodeState>,
     endpoints_object: OwnObject<NodeEndpoints>,
@@ -33,13 +33,13 @@ pub(super) struct OwnObjects {
 
 /// An object that only this node writes.
 struct OwnObject<T> {
-    /// As the API server has it.
+    /// The object as it is on the API server.
     known: Option<T>,
-    /// It has to be compared with what it should be.
+    /// True if the object must be compared with its desired state.
     is_dirty: bool,
-    /// When it was written last.
+    /// The time of the last write.
     written: Option<Instant>,
-    pause: Duration,
+    min_interval: Duration,
 }
 
 impl OwnObjects {
@@ -50,12 +50,12 @@ impl OwnObjects {
             pod_cidrs: BTreeSet::new(),
             endpoints: BTreeMap::new(),
             changed: BTreeSet::new(),
-            state_object: OwnObject::new(STATE_PAUSE),
-            endpoints_object: OwnObject::new(ENDPOINTS_PAUSE),
+            state_object: OwnObject::new(STATE_INTERVAL),
+            endpoints_object: OwnObject::new(ENDPOINTS_INTERVAL),
         }
     }
 
-    /// The NodeState as the API server has it.
+    /// Returns the NodeState as it is on the API server.
     pub(super) fn state(&self) -> Option<&NodeState> {
         self.state_object.known.as_ref()
     }
@@ -72,7 +72,7 @@ impl OwnObjects {
         }
     }
 
-    /// Publishes a pod's interface, or withdraws it.
+    /// Queues a pod's interface for publishing, or for removal if `endpoint` is `None`.
     pub(super) fn publish_endpoint(&mut self, key: AttachmentKey, endpoint: Option<PublishedEndpoint>) {
         match endpoint {
             Some(endpoint) => drop(self.endpoints.insert(key.clone(), endpoint)),
@@ -82,7 +82,7 @@ impl OwnObjects {
         self.endpoints_object.is_dirty = true;
     }
 
-    /// The Node has changed, on which owner and contents of both objects depend.
+    /// Marks the objects as dirty after the Node has changed, because their owner and contents depend on it.
     pub(super) fn note_node_change(&mut self) {
         self.state_object.is_dirty = true;
         self.endpoints_object.is_dirty = self.endpoints_object.known.is_some() || !self.endpoints.is_empty();
@@ -92,7 +92,8 @@ impl OwnObjects {
         self.state_object.observe(state);
     }
 
-    /// Takes in the NodeEndpoints as the API server has it. `is_first`: an earlier agent wrote it, so that this one goes on from it.
+    /// Records the NodeEndpoints on the API server. If `is_first`, the previous agent wrote the object, and its
+    /// contents become the initial desired state.
     pub(super) fn observe_endpoints(&mut self, endpoints: Option<NodeEndpoints>, is_first: bool) {
         if is_first {
             self.endpoints = endpoints.clone().map(NodeEndpoints::published).unwrap_or_default();
@@ -100,7 +101,6 @@ impl OwnObjects {
         self.endpoints_object.observe(endpoints);
     }
 
-    /// Returns when the next write is due.
     pub(super) fn due(&self, now: Instant) -> Option<Instant> {
         let state = self.state_object.due(now).filter(|_| self.node.is_some());
         state.into_iter().chain(self.endpoints_object.due(now)).min()
@@ -116,7 +116,8 @@ impl OwnObjects {
         let Some(mut node) = self.node.clone().filter(|_| self.state_object.is_due(now)) else {
             return Ok(());
         };
-        // An agent that starts may not have taken in its Node yet. Without these labels, selectors of other nodes would miss it.
+        // At startup the agent may not have processed its Node yet. Add the Node's labels here, or other nodes'
+        // selectors would briefly stop matching this node.
         node.labels.extend(owner.labels().clone());
         let pod_cidrs = self.pod_cidrs.iter().copied().collect();
         let spec = NodeStateSpec { node, pod_cidrs, bgp: owner.bgp() };
@@ -124,7 +125,7 @@ impl OwnObjects {
         let is_same = |known: &NodeState| {
             known.spec == wanted.spec
                 && known.node() == wanted.node()
-                && is_as(&known.metadata, &wanted.metadata)
+                && has_id_and_owner(&known.metadata, &wanted.metadata)
         };
         let is_written = self.state_object.known.as_ref().is_some_and(is_same);
         self.state_object.write(
@@ -137,7 +138,7 @@ impl OwnObjects {
         )
     }
 
-    /// Writes the NodeEndpoints if it is due; returns the changes that the cluster has by now.
+    /// Writes the NodeEndpoints if it is due. Returns updates that confirm the written changes to the agent.
     pub(super) fn write_endpoints(
         &mut self,
         client: &KubeClient,
@@ -149,7 +150,7 @@ impl OwnObjects {
         }
         let wanted = NodeEndpoints::new(&owner.metadata, self.id, &self.endpoints);
         let is_same = |known: &NodeEndpoints| {
-            known.endpoints == wanted.endpoints && is_as(&known.metadata, &wanted.metadata)
+            known.endpoints == wanted.endpoints && has_id_and_owner(&known.metadata, &wanted.metadata)
         };
         let is_written = self.endpoints_object.known.as_ref().is_some_and(is_same);
         let resource = resources::node_endpoints();
@@ -164,24 +165,24 @@ impl OwnObjects {
 }
 
 impl<T> OwnObject<T> {
-    fn new(pause: Duration) -> OwnObject<T> {
-        OwnObject { known: None, is_dirty: false, written: None, pause }
+    fn new(min_interval: Duration) -> OwnObject<T> {
+        OwnObject { known: None, is_dirty: false, written: None, min_interval }
     }
 
     fn observe(&mut self, object: Option<T>) {
         (self.known, self.is_dirty) = (object, true);
     }
 
-    /// Returns when it is to be compared and written: at once, unless it was written a moment ago.
+    /// Returns when a dirty object is next checked: now, or the minimum interval after the last write.
     fn due(&self, now: Instant) -> Option<Instant> {
-        self.is_dirty.then(|| self.written.map_or(now, |written| written + self.pause))
+        self.is_dirty.then(|| self.written.map_or(now, |written| written + self.min_interval))
     }
 
     fn is_due(&self, now: Instant) -> bool {
         self.due(now).is_some_and(|due| due <= now)
     }
 
-    /// Writes it, unless the API server has it like this.
+    /// Writes the object unless the API server already has it (`is_written`), and clears the dirty flag.
     fn write(
         &mut self,
         client: &KubeClient,
@@ -203,8 +204,8 @@ impl<T> OwnObject<T> {
     }
 }
 
-/// Whether an object has the node's id and owner as wanted. Others may have added to its metadata.
-fn is_as(known: &KubeMeta, wanted: &KubeMeta) -> bool {
+/// Returns true if an object has the desired node ID and owner references. Other writers' metadata is ignored.
+fn has_id_and_owner(known: &KubeMeta, wanted: &KubeMeta) -> bool {
     let has = |owner| known.owner_references.contains(owner);
     known.node_id() == wanted.node_id() && wanted.owner_references.iter().all(has)
 }
@@ -233,11 +234,11 @@ mod tests {
         assert_eq!(own.due(start), None);
         let soon = start + Duration::from_millis(10);
         own.publish_endpoint(key("b"), Some(endpoint()));
-        assert_eq!(own.due(soon), Some(start + ENDPOINTS_PAUSE));
+        assert_eq!(own.due(soon), Some(start + ENDPOINTS_INTERVAL));
     }
 
     #[test]
-    fn an_agent_goes_on_from_what_an_earlier_one_published() {
+    fn an_agent_starts_with_the_previous_agents_endpoints() {
         let node = KubeMeta { name: "n1".into(), uid: "u".into(), ..KubeMeta::default() };
         let object = |key| NodeEndpoints::new(&node, ID, &BTreeMap::from([(key, endpoint())]));
         let mut own = OwnObjects::new(ID);
@@ -251,11 +252,11 @@ mod tests {
     fn an_object_of_an_earlier_node_of_this_name_is_written_again() {
         let meta = |uid: &str, id| {
             let node = KubeMeta { name: "n1".into(), uid: uid.into(), ..KubeMeta::default() };
-            KubeMeta::owned_by(&node, "n1".into()).about(id)
+            KubeMeta::owned_by(&node, "n1".into()).with_node_id(id)
         };
         let wanted = meta("u", ID);
-        assert!(is_as(&KubeMeta { generation: 7, ..wanted.clone() }, &wanted));
-        assert!(!is_as(&meta("earlier", ID), &wanted));
-        assert!(!is_as(&meta("u", NodeId::from_bytes([2; 16])), &wanted));
+        assert!(has_id_and_owner(&KubeMeta { generation: 7, ..wanted.clone() }, &wanted));
+        assert!(!has_id_and_owner(&meta("earlier", ID), &wanted));
+        assert!(!has_id_and_owner(&meta("u", NodeId::from_bytes([2; 16])), &wanted));
     }
 }

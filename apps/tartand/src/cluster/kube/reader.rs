@@ -1,4 +1,4 @@
-//! Turns events of watches into updates for the agent and tasks for the writer. Runs on the client's thread.
+//! Converts watch events into updates for the agent and tasks for the writer. Runs on the Kubernetes client's thread.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -10,7 +10,9 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tartan_decide::Update;
 use tartan_model::{Cidr, NodeId, ObjectName, Vni};
-use tartan_objects::apiserver::{AddressBlock, KubeNode, KubeStatus, NodeEndpoints, NodeState, Truth};
+use tartan_objects::apiserver::{
+    AddressBlock, ConditionStatus, KubeNode, KubeStatus, NodeEndpoints, NodeState,
+};
 use tartan_objects::object::{Object, ObjectKey, ObjectKind, PolicyObjectKind};
 use tartan_store_kube::{Event, KubeClient, RawValue, Resource};
 use tracing::warn;
@@ -23,15 +25,15 @@ use crate::cluster::kube::notices::Notice;
 use crate::cluster::kube::object::{ReadObject, Subject, read_object};
 use crate::cluster::kube::resources::Group;
 use crate::cluster::kube::services::{LocalServices, Service, ServiceEndpoints};
-use crate::cluster::kube::twins::Twins;
+use crate::cluster::kube::twins::GroupMerger;
 use crate::cluster::kube::unmigrated_pods::{AttachedPod, UnmigratedPods};
 use crate::cluster::kube::unreadable::Unreadable;
 use crate::cluster::kube::writer::{Follow, Write};
-use crate::cluster::kube::{acceptance, flannel, is_of_cluster, resources};
+use crate::cluster::kube::{acceptance, flannel, may_use_pod_cidrs, resources};
 use crate::cluster::{ClusterCommand, ClusterEvent, KubeFindings};
 use crate::node::Identity;
 
-/// Names of watches in [`Connection`], beside those of the kinds that people write.
+/// The names of the watches in [`Connection`] and in logs. Watches of user-written kinds use the kind's name instead.
 const NODE: &str = "the Node of this machine";
 const NETWORKS: &str = "ClusterNetworks";
 const STATES: &str = "NodeStates";
@@ -45,45 +47,44 @@ const API_SERVERS: &str = "endpoints of the API server";
 const SERVICES: &str = "Services";
 const SERVICE_ENDPOINTS: &str = "endpoints of Services";
 const MESH_SERVICES: &str = "Services of the mesh";
-/// Pending for ever if another node has this node's id: the agent must not sync then.
+/// A pseudo-watch that stays pending forever if another node has this node's ID, which blocks the initial sync.
 const ID: &str = "the id of this node";
 
 /// The state that all watches share.
 pub(super) struct Reader {
     this: Weak<Mutex<Reader>>,
     name: String,
-    /// The labels that the node's configuration gives it.
+    /// The node labels from the agent's configuration.
     labels: BTreeMap<String, String>,
     connection: Arc<Connection>,
     writes: Sender<Write>,
-    /// Watches whose first list is not complete.
+    /// The watches whose initial list is not complete.
     pending: BTreeSet<&'static str>,
-    /// The initial sync is complete.
     is_synced: bool,
-    /// Objects that are not understood, and why. Their last understood version stays in force.
+    /// The objects that cannot be parsed, with their errors. Their last valid version stays in force.
     unreadable: Unreadable,
-    /// The APIService of Calico's API server, while that is down.
+    /// The name of the APIService of Calico's API server, while that server is down.
     unavailable_api: Option<String>,
-    /// Notices about objects. Which agents write them is known only after the initial sync.
-    words: Vec<(Subject, String)>,
+    /// Policy errors that wait to be posted as Events. Which agents post them is known only after the initial sync.
+    complaints: Vec<(Subject, String)>,
     nodes: Nodes,
     sources: AddressSources,
-    /// Every API server since the start. One that stops takes its address back, and is to be reached when it starts again.
+    /// Every API server address seen since the agent started. None is ever removed: a server that stops withdraws its
+    /// address, but must be reachable when it starts again.
     api_servers: BTreeSet<SocketAddr>,
-    /// Watches that only some clusters need, as far as they have begun: a cluster may have very many Services.
-    late: BTreeSet<&'static str>,
+    /// The watches that were started on demand. They are off by default, as a cluster may have very many Services.
+    on_demand: BTreeSet<&'static str>,
     services: LocalServices,
     load_balancers: Feed,
     backends: Backends,
-    twins: Twins,
-    /// The VXLAN identifier of the network `default`, which nodes of flannel share.
+    twins: GroupMerger,
+    /// The VNI of the network `default`, which is shared with nodes that run flannel.
     vni: Option<Vni>,
-    /// The same, while there are nodes of flannel.
+    /// The VNI last sent to the writer: `vni` while some node runs flannel, and otherwise `None`.
     flannel: Option<Vni>,
     /// True if a version of the network `default` enforces policies.
     has_policy: bool,
     unmigrated_pods: UnmigratedPods,
-    /// The ranges of each ServiceCIDR.
     service_ranges: BTreeMap<String, Vec<Cidr>>,
     node: Option<Box<KubeNode>>,
 }
@@ -94,7 +95,7 @@ struct WithStatus {
     status: KubeStatus,
 }
 
-/// A reader that the watches share.
+/// A handle to the [`Reader`], of which each watch holds a clone.
 #[derive(Clone)]
 pub(super) struct SharedReader(Arc<Mutex<Reader>>);
 
@@ -116,15 +117,15 @@ impl SharedReader {
                 is_synced: false,
                 unreadable: Unreadable::default(),
                 unavailable_api: None,
-                words: Vec::new(),
+                complaints: Vec::new(),
                 nodes: Nodes::new(identity.clone()),
                 sources: AddressSources::default(),
                 api_servers: BTreeSet::new(),
-                late: BTreeSet::new(),
+                on_demand: BTreeSet::new(),
                 services: LocalServices::default(),
                 load_balancers: Feed::default(),
                 backends: Backends::default(),
-                twins: Twins::default(),
+                twins: GroupMerger::default(),
                 vni: None,
                 flannel: None,
                 has_policy: false,
@@ -139,11 +140,11 @@ impl SharedReader {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Follows everything that the agent has to know.
+    /// Starts all watches that every cluster needs.
     pub(super) fn follow_all(&self, client: &KubeClient) {
         let name = self.lock().name.clone();
         let mut follows = Vec::new();
-        // All are pending before the first watch begins, so that the sync cannot end early.
+        // Mark all watches as pending before starting any, so that the initial sync cannot end early.
         let mut add = |part: &'static str, follow: Follow| {
             self.lock().pending.insert(part);
             follows.push(follow);
@@ -164,9 +165,9 @@ impl SharedReader {
             let Some(resource) = resources::of_kind(kind, &name) else { continue };
             add(kind.words().first().copied().unwrap_or_default(), self.follow_objects(kind, resource));
         }
-        // Policies need what is behind Services only if they name some, and Services themselves only in a service mesh.
+        // Skip Services: only a service mesh needs them, and only policies that refer to them need their endpoints.
         for kind in PolicyObjectKind::ALL.into_iter().filter(|kind| *kind != PolicyObjectKind::Service) {
-            // The groups are called by the word for one object, and by that for many.
+            // A kind can have one watch per API group. The watches are named by the kind's singular and plural.
             let groups =
                 resources::of_policies(kind).into_iter().zip(ObjectKind::from(kind).words().iter().copied());
             for ((group, resource), part) in groups {
@@ -177,7 +178,8 @@ impl SharedReader {
         self.follow_definitions(client);
     }
 
-    /// Follows which kinds the API server has. The agent works without that, as under the rights of an earlier manifest.
+    /// Watches CRDs and Calico's APIService, to notice when kinds appear or disappear. The agent also works if this
+    /// fails, as it does with the permissions of an earlier manifest.
     fn follow_definitions(&self, client: &KubeClient) {
         let connection = self.lock().connection.clone();
         let report = move |event: Event<()>| {
@@ -189,7 +191,7 @@ impl SharedReader {
         client.watch_definitions(resources::definitions(), |_| (), report);
         let is_down = |object: &RawValue| {
             let status = serde_json::from_str::<WithStatus>(object.get()).unwrap_or_default().status;
-            status.condition("Available").is_some_and(|available| available.status == Truth::False)
+            status.condition("Available").is_some_and(|available| available.status == ConditionStatus::False)
         };
         let reader = self.clone();
         client.watch_definitions(resources::calico_api_service(), is_down, move |event| {
@@ -204,7 +206,7 @@ impl SharedReader {
         });
     }
 
-    /// Follows objects of one type.
+    /// Returns a function that starts a watch, which parses each object as `T` and passes it to `take`.
     fn follow<T: DeserializeOwned + Send + 'static>(
         &self,
         part: &'static str,
@@ -216,7 +218,7 @@ impl SharedReader {
         let report = move |event| {
             reader.lock().take(part, event, |reader, name, object: Option<Result<T, String>>| match object {
                 Some(Ok(object)) => take(reader, name, Some(object)),
-                // A newer release may have written it. The last understood version stays in force.
+                // A newer release may have written the object. Its last valid version stays in force.
                 Some(Err(why)) => warn!("{part}: {name} is invalid or unsupported: {why}"),
                 None => take(reader, name, None),
             })
@@ -224,7 +226,7 @@ impl SharedReader {
         Box::new(move |client| client.watch(resource, read, report))
     }
 
-    /// Follows all Pods until the last node has migrated.
+    /// Returns a function that starts a watch of all Pods. The watch ends when the last node has migrated from flannel.
     fn follow_unmigrated_pods(&self) -> Follow {
         let reader = self.clone();
         let read = |object: &RawValue| AttachedPod::read(serde_json::from_str(object.get()).ok()?);
@@ -232,7 +234,7 @@ impl SharedReader {
             let mut reader = reader.lock();
             if !reader.nodes.has_flannel() {
                 reader.unmigrated_pods = UnmigratedPods::default();
-                reader.late.remove(UNMIGRATED_PODS);
+                reader.on_demand.remove(UNMIGRATED_PODS);
                 reader.end_list(UNMIGRATED_PODS);
                 return false;
             }
@@ -245,7 +247,7 @@ impl SharedReader {
         Box::new(move |client| client.watch(resources::pods(), read, report))
     }
 
-    /// Follows objects that people write.
+    /// Returns a function that starts a watch of a kind that users write.
     fn follow_objects(&self, kind: ObjectKind, resource: Resource) -> Follow {
         let reader = self.clone();
         let part = kind.words().first().copied().unwrap_or_default();
@@ -255,7 +257,7 @@ impl SharedReader {
         Box::new(move |client| client.watch(resource, read, report))
     }
 
-    /// Follows objects of policies that a group has.
+    /// Returns a function that starts a watch of a policy kind in one API group.
     fn follow_policies(
         &self,
         kind: PolicyObjectKind,
@@ -274,17 +276,17 @@ impl SharedReader {
 }
 
 impl Reader {
-    /// The ids of all nodes, each with the name of its Node.
+    /// Returns each node's name and ID.
     pub(super) fn node_ids(&self) -> Vec<(String, NodeId)> {
         self.nodes.ids()
     }
 
-    /// Returns true if this agent is one of the few that write about the object with this uid.
-    pub(super) fn speaks_about(&self, uid: &str) -> bool {
-        self.nodes.speaks_about(uid)
+    /// Returns true if this agent is one of the few that write Events and conditions for the object with this UID.
+    pub(super) fn is_reporter_for(&self, uid: &str) -> bool {
+        self.nodes.is_reporter_for(uid)
     }
 
-    /// Takes in an event of a part; returns whether the agent still listens.
+    /// Handles an event of the watch named `part`. Returns false if the agent has stopped.
     fn take<T>(
         &mut self,
         part: &'static str,
@@ -295,7 +297,7 @@ impl Reader {
             Event::Put(name, object) => take(self, &name, Some(object)),
             Event::Deleted(name) => take(self, &name, None),
             Event::Lost(name) => self.restore(part, &name),
-            // Agents keep working with the permissions of an earlier release.
+            // The RBAC rules of earlier releases forbid these two watches. Continue without them.
             Event::Failed(why)
                 if [SERVICE_RANGES, CALICO_BLOCKS].contains(&part) && why.contains("forbidden") =>
             {
@@ -304,8 +306,8 @@ impl Reader {
                 }
                 self.end_list(part);
             }
-            Event::Failed(why) => self.connection.note(part, Some(why)),
-            Event::Synced if part == NODE && self.node.is_none() => self.miss_node(),
+            Event::Failed(why) => self.connection.set_failure(part, Some(why)),
+            Event::Synced if part == NODE && self.node.is_none() => self.report_missing_node(),
             Event::Synced => self.end_list(part),
         }
         if self.is_synced && self.pending.is_empty() {
@@ -315,7 +317,8 @@ impl Reader {
         self.connection.is_open()
     }
 
-    /// Has an object written again that was deleted with the definition of its kind: by its node, or by any if it is a network.
+    /// Makes the writer recreate an object that was deleted together with its CRD. Each node recreates its own objects,
+    /// and any node recreates a ClusterNetwork.
     fn restore(&self, part: &'static str, name: &str) {
         match part {
             STATES if name == self.name => self.write(Write::State(None)),
@@ -333,13 +336,13 @@ impl Reader {
     }
 
     fn end_list(&mut self, part: &'static str) {
-        self.connection.note(part, None);
+        self.connection.set_failure(part, None);
         if self.pending.remove(part) {
             self.report_sync_state();
         }
     }
 
-    /// Reports the initial sync once all lists are complete and every object that a network depends on is understood.
+    /// Reports the initial sync once all lists are complete and every object that a network depends on is valid.
     fn report_sync_state(&mut self) {
         if !self.pending.is_empty() {
             return;
@@ -353,15 +356,15 @@ impl Reader {
             self.write(Write::Synced);
             self.connection.confirm();
             self.report(ClusterEvent::Synced);
-            self.pass_words_on();
+            self.flush_complaints();
         }
     }
 
-    fn pass_words_on(&mut self) {
+    fn flush_complaints(&mut self) {
         if self.is_synced {
-            for (subject, complaint) in std::mem::take(&mut self.words) {
-                if self.nodes.speaks_about(&subject.uid) {
-                    self.write(Write::Word(Notice::Complaint(subject, complaint)));
+            for (subject, complaint) in std::mem::take(&mut self.complaints) {
+                if self.nodes.is_reporter_for(&subject.uid) {
+                    self.write(Write::Notice(Notice::InvalidPolicy(subject, complaint)));
                 }
             }
         }
@@ -376,25 +379,25 @@ impl Reader {
     }
 
     fn write(&self, write: Write) {
-        // Nobody receives it only if the agent is stopping.
+        // Sending fails only if the agent is stopping.
         let _ = self.writes.send(write);
     }
 
-    fn miss_node(&self) {
+    fn report_missing_node(&self) {
         let name = &self.name;
         let why =
             format!("there is no Node {name}; set node_name to the name that `kubectl get nodes` shows");
-        self.connection.note(NODE, Some(why));
+        self.connection.set_failure(NODE, Some(why));
     }
 
     fn take_node(&mut self, _: &str, node: Option<KubeNode>) {
         match &node {
-            None => self.miss_node(),
+            None => self.report_missing_node(),
             Some(node) => {
                 let old = self.node.as_ref();
                 if old.is_none_or(|old| old.labels() != node.labels()) {
                     let mut labels = self.labels.clone();
-                    // The Node's labels win over those of the configuration.
+                    // The Node's labels override the labels from the configuration.
                     labels.extend(node.labels().clone());
                     self.update([Update::OwnLabels(labels)]);
                 }
@@ -415,14 +418,14 @@ impl Reader {
         }
         match self.nodes.take_state(name, state) {
             StateOutcome::Updates(mut updates) => {
-                // Then the writer reports which ranges this node has; its NodeState follows later and says what was.
+                // After the initial sync the writer reports this node's ranges, because the NodeState lags behind.
                 if self.is_synced && name == self.name {
                     updates.retain(|update| !matches!(update, Update::Block(..)));
                 }
                 updates.iter().for_each(|update| self.load_balancers.take_update(update));
                 self.update(updates);
             }
-            StateOutcome::Former => {}
+            StateOutcome::PreviousId => {}
             StateOutcome::IdTaken => {
                 self.pending.insert(ID);
                 self.report(ClusterEvent::NameLost(format!(
@@ -438,9 +441,9 @@ impl Reader {
             let updates = self.nodes.take_endpoints(name, endpoints);
             return self.update(updates);
         }
-        // The agent compares its pods with what an earlier agent published.
+        // During the initial sync, report what the previous agent published, for comparison with the current pods.
         if let Some(endpoints) = endpoints.clone().filter(|_| !self.is_synced) {
-            let id = self.nodes.this();
+            let id = self.nodes.own_id();
             let published = endpoints.published().into_iter();
             self.update(published.map(|(key, published)| Update::Endpoint(id, key, Some(published))));
         }
@@ -456,34 +459,35 @@ impl Reader {
         self.note_sources();
     }
 
-    /// Begins to follow objects that only some clusters need. The initial sync waits for them; otherwise a restart would withdraw
-    /// routes of Services for a moment, and what policies say of them.
-    fn follow_late(&mut self, part: &'static str, follow: impl FnOnce(&SharedReader) -> Follow) {
+    /// Starts a watch that only some clusters need, unless it is running. The initial sync waits for it. Otherwise a
+    /// restart would briefly withdraw the routes to Services, and the policy rules that refer to them.
+    fn follow_on_demand(&mut self, part: &'static str, follow: impl FnOnce(&SharedReader) -> Follow) {
         let Some(reader) = self.this.upgrade().map(SharedReader) else { return };
-        if self.late.insert(part) {
+        if self.on_demand.insert(part) {
             self.pending.insert(part);
             self.write(Write::Follow(follow(&reader)));
         }
     }
 
     fn follow_services(&mut self) {
-        self.follow_late(SERVICES, |reader| {
+        self.follow_on_demand(SERVICES, |reader| {
             reader.follow(SERVICES, resources::services(), Reader::take_service)
         });
         self.follow_service_endpoints();
     }
 
     fn follow_service_endpoints(&mut self) {
-        self.follow_late(SERVICE_ENDPOINTS, |reader| {
+        self.follow_on_demand(SERVICE_ENDPOINTS, |reader| {
             reader.follow(SERVICE_ENDPOINTS, resources::service_endpoints(), Reader::take_service_endpoints)
         });
     }
 
-    /// Waypoints are called by the addresses of Services, and policies of a mesh may be about one.
+    /// Watches Services for the service mesh. Clients connect to waypoint proxies by Service address, and mesh policies
+    /// can target a Service.
     fn follow_services_of_mesh(&mut self) {
-        self.follow_late(MESH_SERVICES, |reader| {
+        self.follow_on_demand(MESH_SERVICES, |reader| {
             let kind = PolicyObjectKind::Service;
-            reader.follow_policies(kind, MESH_SERVICES, Group::New, resources::services())
+            reader.follow_policies(kind, MESH_SERVICES, Group::Api, resources::services())
         });
     }
 
@@ -499,7 +503,8 @@ impl Reader {
         self.update(announced.map(Update::Services).into_iter().chain(backends));
     }
 
-    /// Nodes leave the way to API servers open: packets to the Service arrive at these addresses.
+    /// Records the endpoints of the Service `kubernetes`. Host policies must allow traffic to them, because packets to
+    /// the Service are translated to these addresses.
     fn take_api_servers(&mut self, _: &str, endpoints: Option<ServiceEndpoints>) {
         let before = self.api_servers.len();
         let found = endpoints.iter().flat_map(ServiceEndpoints::backends);
@@ -518,7 +523,7 @@ impl Reader {
         self.note_flannel();
         let labels = node.filter(|_| name != self.name).map(|node| node.labels().clone());
         if labels.is_some() {
-            self.follow_late(CALICO_BLOCKS, |reader| {
+            self.follow_on_demand(CALICO_BLOCKS, |reader| {
                 reader.follow(CALICO_BLOCKS, resources::block_affinities(), Reader::take_calico_block)
             });
         }
@@ -539,7 +544,8 @@ impl Reader {
         self.update([Update::ServiceRanges(self.service_ranges.values().flatten().copied().collect())]);
     }
 
-    /// Has the writer publish this node for flannel while there are nodes of flannel.
+    /// Makes the writer publish flannel's annotations for this node while some node runs flannel. If the network
+    /// enforces policies, also starts watching the Pods of those nodes.
     fn note_flannel(&mut self) {
         let vni = self.vni.filter(|_| self.nodes.has_flannel());
         if vni != self.flannel {
@@ -547,7 +553,7 @@ impl Reader {
             self.write(Write::Flannel(vni));
         }
         if self.has_policy && self.nodes.has_flannel() {
-            self.follow_late(UNMIGRATED_PODS, SharedReader::follow_unmigrated_pods);
+            self.follow_on_demand(UNMIGRATED_PODS, SharedReader::follow_unmigrated_pods);
         }
     }
 
@@ -562,28 +568,29 @@ impl Reader {
     fn take_network(&mut self, name: &str, object: Option<Value>) {
         let proposal = object.as_ref().map(acceptance::proposal);
         self.write(Write::Network(name.into(), object));
-        // Either version may come into force.
+        // Consider both the written and the last accepted version, because either may come into force.
         let versions = proposal.iter().flat_map(|proposal| {
             proposal.written.iter().chain(proposal.last_accepted.iter().map(|accepted| &accepted.network))
         });
         let versions: Vec<_> = versions.filter_map(|network| network.resolve().ok()).collect();
-        // IPPools replace the pools of a network with BGP, but only while there are some.
+        // Never give Services addresses from the network's pools. IPPools replace these only while IPPools exist.
         self.load_balancers
             .take_network(name, versions.iter().flat_map(|network| network.ranges()).collect());
         if versions.iter().any(|network| network.service_mesh) {
             self.follow_services_of_mesh();
         }
-        if let Some(network) = versions.last().filter(|network| is_of_cluster(&network.name)) {
+        if let Some(network) = versions.last().filter(|network| may_use_pod_cidrs(&network.name)) {
             self.has_policy = versions.iter().any(|network| network.policy);
             self.vni = Some(network.vxlan.vni);
             self.note_flannel();
         }
-        // Without any version of their network, an agent that starts would shut pods down. A first version has no pods.
+        // Block the initial sync if a network has no valid version, because a starting agent would shut down its pods.
+        // A newly created network other than `default` has no pods yet, so it does not block.
         let edited = proposal.as_ref().filter(|proposal| proposal.generation != 1 || name == "default");
         let complaint = edited.and_then(|proposal| proposal.written.as_ref().err());
         let blocks = complaint.filter(|_| versions.is_empty() && !self.is_synced).map(String::as_str);
         let has_changed = self.unreadable.note(ObjectKind::ClusterNetwork, name, blocks)
-            | self.unreadable.note_fabric(name, versions.iter().any(|network| network.bgp.is_some()));
+            | self.unreadable.set_uses_bgp(name, versions.iter().any(|network| network.bgp.is_some()));
         if let Ok(name) = name.parse() {
             self.report(ClusterEvent::ProposedNetwork(name, proposal));
         }
@@ -600,9 +607,8 @@ impl Reader {
         if let Some(why) = &complaint {
             warn!("{kind} {name} is invalid or unsupported: {why}");
         }
-        // Ordinary users write pods and policies, and must not be able to stop the sync of nodes.
-        let has_changed =
-            is_of_administrators(kind) && self.unreadable.note(kind, name, complaint.as_deref());
+        // Ordinary users write Pods and policies, so errors in those must not block the initial sync.
+        let has_changed = is_admin_only(kind) && self.unreadable.note(kind, name, complaint.as_deref());
         if matches!(&update, Some(Update::Object(_, Some(object))) if announces_services(object)) {
             self.follow_services();
         }
@@ -619,14 +625,15 @@ impl Reader {
             }
             (update, _) => self.update(update),
         }
-        self.words.extend(subject.zip(complaint));
-        self.pass_words_on();
+        self.complaints.extend(subject.zip(complaint));
+        self.flush_complaints();
         if has_changed {
             self.report_sync_state();
         }
     }
 
-    /// Takes in what a group has of an object of policies. Of one that is not understood at all the last version stays in force.
+    /// Handles a policy object from one API group, or its deletion. If it is invalid and has no fail-closed
+    /// replacement, its last valid version stays in force.
     fn take_policies(&mut self, kind: PolicyObjectKind, group: Group, name: &str, read: Option<ReadObject>) {
         let Ok(name) = name.parse::<ObjectName>() else { return };
         let ReadObject { update, complaint, subject, .. } = read.unwrap_or_default();
@@ -649,13 +656,13 @@ impl Reader {
         if self.backends.are_needed() {
             self.follow_service_endpoints();
         }
-        self.words.extend(subject.zip(complaint));
-        self.pass_words_on();
+        self.complaints.extend(subject.zip(complaint));
+        self.flush_complaints();
     }
 }
 
-/// Whether objects of a kind are written only by those who run the cluster.
-fn is_of_administrators(kind: ObjectKind) -> bool {
+/// Returns true if only cluster administrators write objects of this kind.
+fn is_admin_only(kind: ObjectKind) -> bool {
     !matches!(
         kind,
         ObjectKind::NetworkPolicy | ObjectKind::Namespace | ObjectKind::Pod | ObjectKind::ServiceAccount
@@ -683,7 +690,7 @@ mod tests {
 
     const ID: NodeId = NodeId::from_bytes([1; 16]);
 
-    /// What the agent of the node `n1` reads, and the tasks for its writer.
+    /// Returns the reader of the agent on node `n1`, and the channel of tasks for its writer.
     fn reader(events: EventSink) -> (SharedReader, Receiver<Write>) {
         let (name, machine) = ("n1".parse().unwrap(), Fingerprint::default());
         let identity = Identity { id: ID, name, machine, is_original: true };
@@ -704,7 +711,7 @@ mod tests {
         assert!(reader.lock().pending.contains(MESH_SERVICES), "the initial sync waits for them");
     }
 
-    /// The writer may have taken a range again before the watch reports that it had released it.
+    /// The watch lags: it may report that a range was released after the writer has claimed the range again.
     #[test]
     fn ranges_of_this_node_are_read_before_the_initial_sync_only() {
         let (report, events) = channel();

@@ -1,46 +1,46 @@
-//! The kinds of objects that agents follow and write, and where the API server has them.
+//! The API paths of the resources that agents watch and write.
 
 use tartan_objects::object::{ObjectKind, PolicyObjectKind};
 use tartan_store_kube::Resource;
 
 const CORE: &str = "/api/v1";
 const TARTAN: &str = "/apis/tartan.dev/v1alpha1";
-/// Calico has its objects in one of these, or in both.
+/// Calico's two API groups. A cluster can have Calico's objects in either or both.
 const CALICO: [&str; 2] = ["/apis/projectcalico.org/v3", "/apis/crd.projectcalico.org/v1"];
 const ADMIN_POLICIES: &str = "/apis/policy.networking.k8s.io/v1alpha1";
 const CLUSTER_POLICIES: &str = "/apis/policy.networking.k8s.io/v1alpha2";
-/// Istio before 1.22 serves the older version only.
+/// The two versions of Istio's API. Istio before 1.22 serves only `v1beta1`.
 const ISTIO: [&str; 2] = ["/apis/security.istio.io/v1", "/apis/security.istio.io/v1beta1"];
 
-/// One of the groups in which Calico has its objects.
+/// One of Calico's two API groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Group {
-    /// That of its API. Other kinds have this one only.
-    New,
-    /// That in which Kubernetes stores them.
-    Old,
+    /// `projectcalico.org/v3`, Calico's public API. Also stands for the only group of a kind that is not Calico's.
+    Api,
+    /// `crd.projectcalico.org/v1`, the CRDs in which Calico stores its objects.
+    Crd,
 }
 
 pub(super) fn nodes() -> Resource {
     Resource::builtin(CORE, "nodes")
 }
 
-/// The Nodes that the agent's DaemonSet keeps off, as they run another network: while a cluster moves from that.
+/// The Nodes that the agent's DaemonSet excludes, because they still run another network plugin during a migration.
 pub(super) fn nodes_without_agent() -> Resource {
     nodes().with_label("tartan.dev/agent", "disabled")
 }
 
-/// Events about objects in a namespace; those about objects that live in none are in `default`.
+/// The Events in a namespace. Events for cluster-scoped objects are in the namespace `default`.
 pub(super) fn events(namespace: &str) -> Resource {
     Resource::builtin(CORE, "events").in_namespace(namespace)
 }
 
-/// By these kubelets show that they live.
+/// The Leases that kubelets renew as their heartbeat.
 pub(super) fn heartbeats() -> Resource {
     Resource::builtin("/apis/coordination.k8s.io/v1", "leases").in_namespace("kube-node-lease")
 }
 
-/// The Leases of the agents themselves.
+/// The Leases for leader election among the agents.
 pub(super) fn own_leases() -> Resource {
     Resource::builtin("/apis/coordination.k8s.io/v1", "leases").in_namespace("tartan-system")
 }
@@ -53,12 +53,12 @@ pub(super) fn pods() -> Resource {
     Resource::builtin(CORE, "pods")
 }
 
-/// The ranges of Services, which the API has from Kubernetes 1.33 on.
+/// The ServiceCIDRs, which exist since Kubernetes 1.33.
 pub(super) fn service_ranges() -> Resource {
     Resource::builtin("/apis/networking.k8s.io/v1", "servicecidrs").optional()
 }
 
-/// The blocks that Calico has given to nodes.
+/// Calico's BlockAffinities, which record the address blocks that Calico has assigned to nodes.
 pub(super) fn block_affinities() -> Resource {
     let [_, stored] = CALICO;
     Resource::custom(stored, "blockaffinities").optional()
@@ -68,22 +68,22 @@ pub(super) fn services() -> Resource {
     Resource::builtin(CORE, "services")
 }
 
-/// EndpointSlices, or Endpoints where the API server has none yet.
+/// EndpointSlices, or Endpoints on API servers that are too old for them.
 pub(super) fn service_endpoints() -> Resource {
     Resource::builtin("/apis/discovery.k8s.io/v1", "endpointslices").or_in(CORE, "endpoints")
 }
 
-/// Where the API servers are that the Service `kubernetes` leads to. They write that themselves, by this name.
+/// The endpoints of the Service `kubernetes`. The API servers publish their addresses there, in an object of that name.
 pub(super) fn api_servers() -> Resource {
     service_endpoints().in_namespace("default").with_field("metadata.name", "kubernetes").optional()
 }
 
-/// The definitions of custom kinds. Only their names matter.
+/// The CRDs. Only their names are needed.
 pub(super) fn definitions() -> Resource {
     Resource::builtin("/apis/apiextensions.k8s.io/v1", "customresourcedefinitions").metadata_only().optional()
 }
 
-/// The object that leads requests for `projectcalico.org/v3` to Calico's API server, or to custom kinds.
+/// The APIService that routes requests for `projectcalico.org/v3` either to Calico's API server or to CRDs.
 pub(super) fn calico_api_service() -> Resource {
     let services = Resource::builtin("/apis/apiregistration.k8s.io/v1", "apiservices");
     services.with_field("metadata.name", "v3.projectcalico.org").optional()
@@ -105,29 +105,30 @@ pub(super) fn cluster_networks() -> Resource {
     Resource::custom(TARTAN, "clusternetworks")
 }
 
-/// The objects of policies of a kind, for each group that may have some. A cluster may have any part of them, in one or both.
+/// Returns the resource of a policy kind in each API group that may serve it. An object may be in one group or in both.
 pub(super) fn of_policies(kind: PolicyObjectKind) -> Vec<(Group, Resource)> {
     let plural = ObjectKind::from(kind).plural();
     let optional = |api| Resource::custom(api, plural).optional();
     match kind {
-        PolicyObjectKind::Service => vec![(Group::New, services())],
-        PolicyObjectKind::ClusterNetworkPolicy => vec![(Group::New, optional(CLUSTER_POLICIES))],
+        PolicyObjectKind::Service => vec![(Group::Api, services())],
+        PolicyObjectKind::ClusterNetworkPolicy => vec![(Group::Api, optional(CLUSTER_POLICIES))],
         PolicyObjectKind::AdminNetworkPolicy | PolicyObjectKind::BaselineAdminNetworkPolicy => {
-            vec![(Group::New, optional(ADMIN_POLICIES))]
+            vec![(Group::Api, optional(ADMIN_POLICIES))]
         }
         PolicyObjectKind::AuthorizationPolicy => {
             let [new, old] = ISTIO;
-            vec![(Group::New, optional(new).or_in(old, plural))]
+            vec![(Group::Api, optional(new).or_in(old, plural))]
         }
         _ => {
             let [new, old] = CALICO;
-            vec![(Group::New, optional(new).stored_in(old)), (Group::Old, optional(old))]
+            vec![(Group::Api, optional(new).stored_in(old)), (Group::Crd, optional(old))]
         }
     }
 }
 
-/// Objects that people write, as far as the agent of this Node needs them: of Pods only its own. None for Calico's Nodes, whose
-/// contents are annotations here, and for those of [`of_policies`]. Any kind without an arm here must be in Calico's API group.
+/// Returns the resource of a kind that users write. For Pods it selects only those on `node`. Returns `None` for
+/// Calico's Node kind, whose data is in Node annotations in Kubernetes, and for the kinds of [`of_policies`]. Any kind
+/// without a match arm here must be in Calico's API group.
 pub(super) fn of_kind(kind: ObjectKind, node: &str) -> Option<Resource> {
     let [new, old] = CALICO;
     match kind {
@@ -138,7 +139,7 @@ pub(super) fn of_kind(kind: ObjectKind, node: &str) -> Option<Resource> {
         ObjectKind::ServiceAccount => Some(Resource::builtin(CORE, "serviceaccounts").metadata_only()),
         ObjectKind::Node | ObjectKind::Policy(_) => None,
         ObjectKind::IpamConfiguration => {
-            // Its plural has changed.
+            // Calico has renamed this resource from `ipamconfigs` to `ipamconfigurations`.
             let resource = Resource::custom(new, "ipamconfigurations").or_in(new, "ipamconfigs");
             Some(resource.or_in(old, "ipamconfigs").stored_in(old).optional())
         }

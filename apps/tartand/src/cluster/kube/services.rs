@@ -1,6 +1,6 @@
-//! Services: where their addresses lead, and those whose traffic from outside only nodes with an endpoint accept
-//! (`externalTrafficPolicy: Local`). Where nodes announce the ranges of Services, these nodes also announce the addresses of such
-//! Services one by one.
+//! Parses Services and their endpoints, and computes the Service addresses that this node announces individually over
+//! BGP. With `externalTrafficPolicy: Local`, only nodes with a ready endpoint accept external traffic, so only they
+//! announce the Service's addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -15,7 +15,7 @@ use tartan_objects::service::Backend;
 /// The label with the name of the Service that an EndpointSlice belongs to.
 const SERVICE: &str = "kubernetes.io/service-name";
 
-/// A Service, as far as it matters here.
+/// The fields of a Service that Tartan uses.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Service {
@@ -34,7 +34,7 @@ struct ServiceSpec {
     load_balancer_ip: Option<String>,
     ip_families: Option<Vec<String>>,
     external_traffic_policy: Option<String>,
-    /// Servers before 1.20 have no list.
+    /// The fallback for API servers before 1.20, which lack `clusterIPs`.
     #[serde(rename = "clusterIP")]
     cluster_ip: Option<String>,
     #[serde(rename = "clusterIPs")]
@@ -44,8 +44,8 @@ struct ServiceSpec {
     ports: Option<Vec<ServicePort>>,
 }
 
-/// A port of a Service. Endpoints have the port that it leads to by the same name, which is empty or missing where there is only
-/// one.
+/// A port of a Service. It maps to the endpoint port with the same name. The name can be empty or missing if the
+/// Service has only one port.
 #[derive(Deserialize)]
 struct ServicePort {
     #[serde(default)]
@@ -73,7 +73,7 @@ struct Ingress {
     ip: Option<String>,
 }
 
-/// An EndpointSlice, or the Endpoints that older servers have instead.
+/// An EndpointSlice, or an Endpoints object from an older API server.
 #[derive(Deserialize)]
 pub(super) struct ServiceEndpoints {
     metadata: KubeMeta,
@@ -85,7 +85,7 @@ pub(super) struct ServiceEndpoints {
     subsets: Option<Vec<Subset>>,
 }
 
-/// A port of all endpoints beside it; None stands for all ports.
+/// A port that applies to all endpoints of a slice or subset. If `port` is `None`, it stands for all ports.
 #[derive(Deserialize)]
 struct EndpointPort {
     #[serde(default)]
@@ -110,11 +110,11 @@ struct SliceEndpoint {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct EndpointConditions {
-    /// None stands for true.
+    /// `None` means ready.
     ready: Option<bool>,
 }
 
-/// Its addresses are those of ready endpoints.
+/// A subset of an Endpoints object. `addresses` has the ready endpoints.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Subset {
@@ -136,7 +136,7 @@ struct SubsetAddress {
 }
 
 impl Service {
-    /// Its namespace and its name.
+    /// Returns the Service's namespace and name.
     pub(super) fn name(&self) -> (&str, &str) {
         (&self.metadata.namespace, &self.metadata.name)
     }
@@ -149,12 +149,12 @@ impl Service {
         &self.metadata.resource_version
     }
 
-    /// Returns the time of its creation, in RFC 3339.
+    /// Returns the creation time in RFC 3339 format.
     pub(super) fn created(&self) -> &str {
         &self.metadata.creation_timestamp
     }
 
-    /// Returns the value of an annotation, unless that is empty.
+    /// Returns the value of an annotation, or `None` if it is missing or empty.
     pub(super) fn annotation(&self, key: &str) -> Option<&str> {
         self.metadata.annotations.get(key).map(String::as_str).filter(|value| !value.is_empty())
     }
@@ -167,33 +167,31 @@ impl Service {
         self.spec.load_balancer_class.as_deref()
     }
 
-    /// Returns `spec.loadBalancerIP`.
     pub(super) fn requested_address(&self) -> Option<&str> {
         self.spec.load_balancer_ip.as_deref().filter(|address| !address.is_empty())
     }
 
-    /// Returns its address families, the primary one first.
+    /// Returns the Service's address families, the primary one first.
     pub(super) fn families(&self) -> Vec<Family> {
         let of = |is_ipv6| if is_ipv6 { Family::Ipv6 } else { Family::Ipv4 };
         match &self.spec.ip_families {
             Some(families) => families.iter().map(|family| of(family == "IPv6")).collect(),
-            // Servers before 1.20 have no list.
+            // API servers before 1.20 have no `ipFamilies`.
             None => vec![of(self.spec.cluster_ip.as_ref().is_some_and(|address| address.contains(':')))],
         }
     }
 
-    /// Returns the addresses of its load balancer. An entry that is a host name has none.
+    /// Returns the addresses in `status.loadBalancer.ingress`, with `None` for each entry that is a host name.
     pub(super) fn ingress(&self) -> impl Iterator<Item = Option<IpAddr>> {
         self.status.load_balancer.ingress.iter().flatten().map(|ingress| ingress.ip.as_ref()?.parse().ok())
     }
 
-    /// Its ports, as `tcp port 80`.
+    /// Returns the Service's ports, formatted like `tcp port 80`.
     pub(super) fn ports(&self) -> Vec<String> {
         let ports = self.spec.ports.iter().flatten();
         ports.map(|port| format!("{} port {}", port.protocol(), port.port)).collect()
     }
 
-    /// Whether it has a port.
     pub(super) fn has_port(&self, protocol: ProtocolNumber, port: u16) -> bool {
         self.port(protocol, port).is_some()
     }
@@ -203,7 +201,7 @@ impl Service {
         ports.find(|own| own.port == port && own.protocol() == protocol)
     }
 
-    /// Returns where connections to a port of an address arrive: at endpoints that are ready. None if it has no such port.
+    /// Returns the ready endpoints behind this address and port, or `None` if the Service has no such port.
     pub(super) fn targets(
         &self,
         (address, port): (IpAddr, u16),
@@ -221,7 +219,8 @@ impl Service {
         Some(same_family.map(target).collect())
     }
 
-    /// Returns the addresses that a node with one of its endpoints may announce one by one.
+    /// Returns the addresses that nodes may announce individually: all addresses of a Service with
+    /// `externalTrafficPolicy: Local`, and only the load balancer addresses of any other.
     fn announced_addresses(&self) -> ServiceAddresses {
         match self.spec.external_traffic_policy.as_deref() {
             Some("Local") => ServiceAddresses { local: self.addresses(), ..ServiceAddresses::default() },
@@ -232,7 +231,7 @@ impl Service {
         }
     }
 
-    /// Returns all its addresses but those of nodes.
+    /// Returns the Service's cluster IPs, external IPs and load balancer addresses.
     pub(super) fn addresses(&self) -> BTreeSet<IpAddr> {
         let ServiceSpec { cluster_ip, cluster_ips, external_ips, .. } = &self.spec;
         let ingress = self.status.load_balancer.ingress.iter().flatten().filter_map(|it| it.ip.as_ref());
@@ -249,7 +248,7 @@ impl ServicePort {
 }
 
 impl EndpointPort {
-    /// The number of its protocol, and its own.
+    /// Returns the IP protocol number and the port number.
     fn numbers(&self) -> (u8, Option<u16>) {
         (self.protocol.unwrap_or_default().number(), self.port)
     }
@@ -262,15 +261,15 @@ impl SliceEndpoint {
 }
 
 impl ServiceEndpoints {
-    /// The Service that these endpoints are of, behind its namespace and a slash.
+    /// Returns the Service that these endpoints belong to, as `NAMESPACE/NAME`.
     pub(super) fn service(&self) -> String {
         let KubeMeta { namespace, name, labels, .. } = &self.metadata;
-        // Endpoints have the name of their Service.
+        // An Endpoints object has the same name as its Service, whereas an EndpointSlice names it in a label.
         let service = if self.subsets.is_some() { name } else { labels.get(SERVICE).unwrap_or(name) };
         format!("{namespace}/{service}")
     }
 
-    /// Returns all endpoints, as policies mean them: also those that are not ready.
+    /// Returns all endpoints, including those that are not ready, because policy rules match them too.
     pub(super) fn backends(&self) -> BTreeSet<Backend> {
         let endpoints = self.endpoints.iter().flatten();
         let in_slice = endpoints.flat_map(|endpoint| endpoint.addresses.iter().flatten());
@@ -281,7 +280,7 @@ impl ServiceEndpoints {
         combined(in_slice, &all(self.ports.as_deref())).into_iter().chain(in_subsets).collect()
     }
 
-    /// Returns the endpoints that are ready, with their port of this name.
+    /// Returns the ready endpoints, each with the port named `port`.
     fn ready(&self, port: &str) -> Vec<Backend> {
         let named = |ports: &Option<Vec<EndpointPort>>| {
             let is_it = |other: &&EndpointPort| other.name.as_deref().unwrap_or_default() == port;
@@ -305,7 +304,7 @@ impl ServiceEndpoints {
     }
 }
 
-/// The protocols and ports of endpoints; any if they have none.
+/// Returns the protocol and port numbers of `ports`. An empty list becomes one entry for any protocol and port.
 fn all(ports: Option<&[EndpointPort]>) -> Vec<(u8, Option<u16>)> {
     match ports.unwrap_or_default() {
         [] => vec![(0, None)],
@@ -313,7 +312,7 @@ fn all(ports: Option<&[EndpointPort]>) -> Vec<(u8, Option<u16>)> {
     }
 }
 
-/// Each address with each port.
+/// Returns a backend for every combination of an address and a port.
 fn combined<'a>(addresses: impl Iterator<Item = &'a String>, ports: &[(u8, Option<u16>)]) -> Vec<Backend> {
     let addresses = addresses.filter_map(|address| address.parse::<IpAddr>().ok());
     let with_ports = |address: IpAddr| {
@@ -322,18 +321,18 @@ fn combined<'a>(addresses: impl Iterator<Item = &'a String>, ports: &[(u8, Optio
     addresses.flat_map(with_ports).collect()
 }
 
-/// The Services that nodes announce one by one, and which of them have an endpoint on this node.
+/// The Services whose addresses are announced individually, and which of them have a ready endpoint on this node.
 #[derive(Default)]
 pub(super) struct LocalServices {
-    /// The addresses of such Services, by name.
+    /// The addresses that may be announced, by Service name.
     addresses: BTreeMap<String, ServiceAddresses>,
-    /// The Services of which a ready endpoint is here, by the names of the objects that say so.
+    /// Maps each EndpointSlice or Endpoints object with a ready endpoint on this node to the name of its Service.
     here: BTreeMap<String, String>,
     announced: ServiceAddresses,
 }
 
 impl LocalServices {
-    /// Takes in a Service. Returns the addresses that this node is to announce if they have changed.
+    /// Records a Service, or its deletion. Returns the addresses that this node must announce, if they have changed.
     pub(super) fn take_service(&mut self, name: &str, service: Option<&Service>) -> Option<ServiceAddresses> {
         let addresses = service.map(Service::announced_addresses).unwrap_or_default();
         if addresses == ServiceAddresses::default() {
@@ -344,7 +343,7 @@ impl LocalServices {
         self.change()
     }
 
-    /// Takes in endpoints of a Service, and returns the same.
+    /// Records a Service's endpoints, or their deletion. Returns the addresses to announce, if they have changed.
     pub(super) fn take_endpoints(
         &mut self,
         name: &str,
@@ -417,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_of_a_service_leads_to_the_port_of_its_name_at_endpoints_that_are_ready() {
+    fn a_service_port_maps_by_name_to_ready_endpoints() {
         let ports = json!([{"name": "http", "port": 80}, {"name": "dns", "port": 53, "protocol": "UDP"}]);
         let metadata = json!({"name": "web", "namespace": "shop"});
         let spec = json!({"clusterIP": "10.96.0.7", "ports": ports});

@@ -1,7 +1,8 @@
-//! Objects that an API server has in two groups: Calico's API, and where Kubernetes stores what is behind it.
+//! Merges the objects of Calico's two API groups: its public API (`projectcalico.org`) and the CRDs that store the
+//! objects (`crd.projectcalico.org`).
 //!
-//! An object in both counts once, as the API has it. In the store a policy of the tier `default` is called `default.NAME`, and in
-//! the API mostly `NAME`.
+//! If an object is in both groups, only the public API's version is used. A policy in the tier `default` is named
+//! `default.NAME` in the CRDs, but usually `NAME` in the public API.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,25 +14,25 @@ use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 
 use crate::cluster::kube::resources::Group;
 
-/// What the names of stored policies of this tier begin with.
+/// The default tier. In the CRDs, the names of its policies start with this name and a dot.
 const DEFAULT_TIER: &str = "default";
-/// What Calico's API calls copies of NetworkPolicies, ClusterNetworkPolicies, Namespaces and ServiceAccounts, which agents read
-/// themselves (calico, `libcalico-go/lib/names`).
+/// Name prefixes of the copies that Calico's API makes of NetworkPolicies, ClusterNetworkPolicies, Namespaces and
+/// ServiceAccounts (calico, `libcalico-go/lib/names`). Agents ignore the copies and read the originals.
 const COPIES: [&str; 4] = ["knp.default.", "kcnp.", "kns.", "ksa."];
 
 type Objects = BTreeMap<(PolicyObjectKind, ObjectName), Arc<PolicyObject>>;
 
-/// The objects of both groups.
+/// The policy objects of both API groups.
 #[derive(Default)]
-pub(super) struct Twins {
+pub(super) struct GroupMerger {
     new: Objects,
     old: Objects,
-    /// What the agent knows by the names that it knows them by.
+    /// The objects that were reported to the agent, by the name under which they were reported.
     reported: Objects,
 }
 
-impl Twins {
-    /// Takes in what a group has of an object. Returns what the agent has to learn.
+impl GroupMerger {
+    /// Records an object of one API group, or its deletion. Returns the resulting updates for the agent.
     pub(super) fn take(
         &mut self,
         group: Group,
@@ -43,8 +44,8 @@ impl Twins {
             return Vec::new();
         }
         let objects = match group {
-            Group::New => &mut self.new,
-            Group::Old => &mut self.old,
+            Group::Api => &mut self.new,
+            Group::Crd => &mut self.old,
         };
         match object {
             Some(object) => objects.insert((kind, name.clone()), object),
@@ -52,17 +53,17 @@ impl Twins {
         };
         let names = [without_tier(name), Some(name.clone()), with_tier(name)].into_iter().flatten();
         let mut updates: Vec<Update> = names.filter_map(|name| self.report(kind, name)).collect();
-        // What an object denies is denied all the time while it changes its name.
+        // Send deletions last, so that a policy's deny rules stay in force while its name changes.
         updates.sort_by_key(|update| matches!(update, Update::PolicyObject(_, _, None)));
         updates
     }
 
-    /// Every object as the agent knows it.
+    /// Returns the merged objects, with the names under which they were reported.
     pub(super) fn into_objects(self) -> impl Iterator<Item = Arc<PolicyObject>> {
         self.reported.into_iter().map(|((_, name), object)| named(object, &name))
     }
 
-    /// Returns what has changed of the object that the agent knows by this name.
+    /// Returns an update if the object under this name has changed since it was last reported.
     fn report(&mut self, kind: PolicyObjectKind, name: ObjectName) -> Option<Update> {
         let key = (kind, name);
         let object = self.find(&key);
@@ -96,7 +97,7 @@ impl Twins {
         stored.next()
     }
 
-    /// Returns what a stored object is called in the API; None if the API has it.
+    /// Returns the name under which to report an object from the CRDs, or `None` if the public API has the same object.
     fn name_of(
         &self,
         kind: PolicyObjectKind,
@@ -108,7 +109,7 @@ impl Twins {
             return None;
         }
         match without_tier(stored).filter(|_| is_of_default_tier(object)) {
-            // There are two such policies.
+            // Both `NAME` and `default.NAME` are stored, so they are different policies and keep their names.
             Some(short) if has(&self.old, &short) => Some(stored.clone()),
             Some(short) => (!has(&self.new, &short)).then_some(short),
             None => Some(stored.clone()),
@@ -126,7 +127,7 @@ fn with_tier(name: &ObjectName) -> Option<ObjectName> {
     Some(ObjectName { namespace: name.namespace.clone(), name: long.parse().ok()? })
 }
 
-/// Whether it is a policy of that tier.
+/// Returns true if the object is a Calico policy in the tier `default`.
 fn is_of_default_tier(object: &PolicyObject) -> bool {
     let is_default = |spec: &CalicoPolicySpec| {
         let tier = spec.tier.as_ref();
@@ -141,7 +142,7 @@ fn is_of_default_tier(object: &PolicyObject) -> bool {
     }
 }
 
-/// Gives an object the name that it is known by.
+/// Returns the object, renamed to `name` if necessary.
 fn named(object: Arc<PolicyObject>, name: &ObjectName) -> Arc<PolicyObject> {
     if object.name() == *name {
         return object;
@@ -167,8 +168,13 @@ mod tests {
         Arc::new(PolicyObject::from_stored(KIND, object.to_string().as_bytes()).unwrap())
     }
 
-    /// What the agent learns, as `NAME ORDER` or `NAME -`.
-    fn take(twins: &mut Twins, group: Group, name: &str, object: Option<Arc<PolicyObject>>) -> Vec<String> {
+    /// Calls [`GroupMerger::take`], and formats each update as `NAME ORDER`, or as `NAME -` for a deletion.
+    fn take(
+        twins: &mut GroupMerger,
+        group: Group,
+        name: &str,
+        object: Option<Arc<PolicyObject>>,
+    ) -> Vec<String> {
         let updates = twins.take(group, KIND, &name.parse().unwrap(), object);
         let text = |update: Update| {
             let Update::PolicyObject(KIND, name, object) = update else { panic!("{update:?}") };
@@ -181,43 +187,43 @@ mod tests {
     }
 
     #[test]
-    fn an_object_in_both_groups_counts_once_and_as_the_api_has_it() {
-        let mut twins = Twins::default();
+    fn the_public_api_wins_if_an_object_is_in_both_groups() {
+        let mut twins = GroupMerger::default();
         let old = || Some(policy("default.web", "default", 1));
-        assert_eq!(take(&mut twins, Group::Old, "default.web", old()), ["web 1"]);
-        assert_eq!(take(&mut twins, Group::New, "web", Some(policy("web", "default", 2))), ["web 2"]);
-        assert_eq!(take(&mut twins, Group::Old, "default.web", old()), [""; 0]);
-        assert_eq!(take(&mut twins, Group::New, "web", None), ["web 1"], "the API has forgotten it");
-        assert_eq!(take(&mut twins, Group::Old, "default.web", None), ["web -"]);
+        assert_eq!(take(&mut twins, Group::Crd, "default.web", old()), ["web 1"]);
+        assert_eq!(take(&mut twins, Group::Api, "web", Some(policy("web", "default", 2))), ["web 2"]);
+        assert_eq!(take(&mut twins, Group::Crd, "default.web", old()), [""; 0]);
+        assert_eq!(take(&mut twins, Group::Api, "web", None), ["web 1"], "the API has forgotten it");
+        assert_eq!(take(&mut twins, Group::Crd, "default.web", None), ["web -"]);
     }
 
     #[test]
-    fn an_api_may_have_the_stored_names() {
-        let mut twins = Twins::default();
-        take(&mut twins, Group::Old, "default.web", Some(policy("default.web", "default", 1)));
+    fn the_public_api_may_use_names_with_the_tier_prefix() {
+        let mut twins = GroupMerger::default();
+        take(&mut twins, Group::Crd, "default.web", Some(policy("default.web", "default", 1)));
         let new = Some(policy("default.web", "default", 2));
-        assert_eq!(take(&mut twins, Group::New, "default.web", new), ["default.web 2", "web -"]);
-        assert_eq!(take(&mut twins, Group::New, "default.web", None), ["web 1", "default.web -"]);
+        assert_eq!(take(&mut twins, Group::Api, "default.web", new), ["default.web 2", "web -"]);
+        assert_eq!(take(&mut twins, Group::Api, "default.web", None), ["web 1", "default.web -"]);
     }
 
     #[test]
-    fn copies_of_what_kubernetes_has_do_not_count() {
-        let mut twins = Twins::default();
+    fn calicos_copies_of_kubernetes_objects_are_ignored() {
+        let mut twins = GroupMerger::default();
         for name in ["knp.default.web", "kcnp.kube-admin.base"] {
             let copy = Some(policy(name, "default", 1));
-            assert_eq!(take(&mut twins, Group::New, name, copy), [""; 0], "{name}");
+            assert_eq!(take(&mut twins, Group::Api, name, copy), [""; 0], "{name}");
         }
     }
 
     #[test]
     fn only_policies_of_the_default_tier_have_two_names() {
-        let mut twins = Twins::default();
+        let mut twins = GroupMerger::default();
         let other = Some(policy("default.web", "platform", 1));
-        assert_eq!(take(&mut twins, Group::Old, "default.web", other), ["default.web 1"]);
-        // Two policies stay two.
-        let mut twins = Twins::default();
-        take(&mut twins, Group::Old, "default.web", Some(policy("default.web", "default", 1)));
-        let plain = take(&mut twins, Group::Old, "web", Some(policy("web", "default", 2)));
+        assert_eq!(take(&mut twins, Group::Crd, "default.web", other), ["default.web 1"]);
+        // If both names are stored, they are two different policies.
+        let mut twins = GroupMerger::default();
+        take(&mut twins, Group::Crd, "default.web", Some(policy("default.web", "default", 1)));
+        let plain = take(&mut twins, Group::Crd, "web", Some(policy("web", "default", 2)));
         assert_eq!(plain, ["web 2", "default.web 1"]);
     }
 }

@@ -1,4 +1,4 @@
-//! The pods of nodes that still run Canal or flannel. No agent publishes them, so policies would not match them otherwise.
+//! Tracks the pods of nodes that still run Canal or flannel, so that policies match them. No agent publishes them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -48,15 +48,15 @@ impl AttachedPod {
     }
 }
 
-/// All attached Pods of the cluster, while some nodes have not migrated.
+/// All Pods of the cluster that have addresses in the pod network. Tracked only while some nodes have not migrated.
 #[derive(Default)]
 pub(super) struct UnmigratedPods {
-    /// By namespace and name.
+    /// The Pods by `NAMESPACE/NAME`.
     pods: BTreeMap<String, AttachedPod>,
 }
 
 impl UnmigratedPods {
-    /// Takes in a Pod, or that it is gone. `peers` returns the peers that stand for a Node, if it runs flannel.
+    /// Records a Pod, or its deletion. `peers` returns the peers that represent a Node if it runs flannel.
     pub(super) fn take<'a>(
         &mut self,
         name: &str,
@@ -79,7 +79,8 @@ impl UnmigratedPods {
         all
     }
 
-    /// Returns the updates for a Node for which other peers stand now. Each peer keeps the addresses in its own range.
+    /// Returns the updates that move a Node's pods from its `old` peers to its `new` ones. Each peer receives all pods,
+    /// and keeps only the addresses in its own range.
     pub(super) fn move_node(
         &self,
         node: &str,

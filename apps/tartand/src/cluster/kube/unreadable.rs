@@ -1,10 +1,9 @@
-//! Objects of administrators that cannot be read. They hold back the initial sync only if a network depends on them.
+//! Tracks administrators' objects that cannot be parsed. They block the initial sync only if a network depends on them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use tartan_objects::object::ObjectKind;
 
-/// The unreadable objects, and the networks that use BGP.
 #[derive(Default)]
 pub(super) struct Unreadable {
     objects: BTreeMap<(ObjectKind, String), String>,
@@ -12,7 +11,7 @@ pub(super) struct Unreadable {
 }
 
 impl Unreadable {
-    /// Records why an object cannot be read, or that it can. Returns true if that is a change.
+    /// Records an object's parse error, or clears it if `complaint` is `None`. Returns true if anything changed.
     pub(super) fn note(&mut self, kind: ObjectKind, name: &str, complaint: Option<&str>) -> bool {
         let key = (kind, name.to_owned());
         let message = complaint.map(|why| format!("{kind} {name} is invalid or unsupported: {why}"));
@@ -23,13 +22,13 @@ impl Unreadable {
         before != message
     }
 
-    /// Records whether a network uses BGP. Returns true if that is a change.
-    pub(super) fn note_fabric(&mut self, network: &str, uses_bgp: bool) -> bool {
+    /// Records whether a network uses BGP. Returns true if that has changed.
+    pub(super) fn set_uses_bgp(&mut self, network: &str, uses_bgp: bool) -> bool {
         if uses_bgp { self.bgp_networks.insert(network.into()) } else { self.bgp_networks.remove(network) }
     }
 
-    /// Returns the messages about the objects that a network depends on, and about the others. Calico's objects for BGP and
-    /// addresses apply only to networks with BGP.
+    /// Returns the error messages in two lists: for objects that a network depends on, and for the others. Calico's BGP
+    /// and IPAM objects apply only to networks that use BGP.
     pub(super) fn split(&self) -> (Vec<String>, Vec<String>) {
         let (mut used, mut unused) = (Vec::new(), Vec::new());
         for ((kind, _), message) in &self.objects {

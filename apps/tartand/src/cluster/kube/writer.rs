@@ -1,13 +1,13 @@
-//! The thread that writes to the API server: published objects, claims, conditions and Events.
+//! The thread that writes to the API server: published objects, block claims, conditions and Events.
 //!
-//! It writes nothing before the initial sync, and sends no request while the API server is away.
+//! It writes nothing before the initial sync, and sends no requests while the API server is unreachable.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use tartan_api::verb::LeftBlock;
+use tartan_api::verb::ReleasedBlock;
 use tartan_model::Vni;
 use tartan_objects::apiserver::{AddressBlock, KubeNode, NodeEndpoints, NodeState};
 use tartan_store_kube::{KubeClient, KubeError, Pauses};
@@ -28,53 +28,46 @@ use crate::reply::error_chain;
 const WRITES: &str = "writing to the Kubernetes API";
 /// How long to wait if there is nothing to do.
 const IDLE: Duration = Duration::from_secs(3600);
-/// How often the thread looks whether the API server is back.
-const AWAY: Duration = Duration::from_secs(1);
-/// How long to wait after a condition or Event was refused.
-const NOTICES_PAUSE: Duration = Duration::from_secs(60);
+/// Interval at which the thread checks whether the API server is reachable again.
+const OUTAGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay before retrying after the API server has refused a condition or an Event.
+const NOTICE_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Begins to follow a kind of objects.
+/// A function that starts a watch.
 pub(super) type Follow = Box<dyn FnOnce(&KubeClient) + Send>;
 
-/// A message to the thread.
 pub(super) enum Write {
-    /// A command of the agent.
     Command(ClusterCommand),
-    /// The Node, or that there is none.
+    /// This machine's Kubernetes Node, or `None` if it was deleted.
     Node(Option<Box<KubeNode>>),
-    /// This node's NodeState as the API server has it.
+    /// This node's NodeState as it is on the API server.
     State(Option<Box<NodeState>>),
-    /// This node's NodeEndpoints as the API server has it.
+    /// This node's NodeEndpoints as it is on the API server.
     Endpoints(Option<NodeEndpoints>),
-    /// A ClusterNetwork as the API server has it, or that it was deleted.
+    /// A ClusterNetwork as it is on the API server, or `None` if it was deleted.
     Network(String, Option<Value>),
-    /// A ClusterNetwork that was deleted with the definition of its kind.
+    /// The name of a ClusterNetwork that was deleted together with its CRD.
     LostNetwork(String),
-    /// How nodes get blocks.
+    /// How the other nodes get their address blocks.
     Sources(AddressSources),
-    /// Begin another watch: watches hold no client, and cannot do it themselves.
+    /// Start another watch. Watch callbacks have no client, so they cannot do this themselves.
     Follow(Follow),
-    /// The VXLAN identifier that this node shares with nodes of flannel; None if there are none.
+    /// The VNI shared with nodes that run flannel, or `None` if there are no such nodes.
     Flannel(Option<Vni>),
-    /// A block that this node claimed by an earlier id.
+    /// A block that this node claimed under a previous ID.
     Adopt(Box<AddressBlock>),
-    /// Something to write about an object.
-    Word(Notice),
-    /// How the node is.
+    /// An Event or a status condition to write for an object.
+    Notice(Notice),
     Health(NodeHealth),
-    /// The initial sync is complete.
     Synced,
-    /// Write nothing more.
     Stop,
 }
 
-/// The thread.
 pub(super) struct Writer {
     identity: Identity,
     client: KubeClient,
     connection: Arc<Connection>,
     is_synced: bool,
-    /// The node is not in the cluster any more.
     has_left: bool,
     node: Option<Box<KubeNode>>,
     flannel: Option<Vni>,
@@ -82,10 +75,10 @@ pub(super) struct Writer {
     networks: Networks,
     blocks: Blocks,
     notices: Notices,
-    /// Nothing is written before this.
+    /// After a failure, the earliest time for the next write.
     retry_at: Option<Instant>,
     pauses: Pauses,
-    /// Nothing is shown to people before this.
+    /// After a failure, the earliest time for writing the next condition or Event.
     notices_at: Option<Instant>,
 }
 
@@ -118,7 +111,7 @@ impl Writer {
                 Err(RecvTimeoutError::Timeout) => None,
                 Err(RecvTimeoutError::Disconnected) => return,
             };
-            // Messages that arrived together often need only one request.
+            // Handle all queued messages before writing, because they often need only one request together.
             for write in first.into_iter().chain(writes.try_iter()) {
                 if matches!(write, Write::Stop) {
                     return;
@@ -150,12 +143,12 @@ impl Writer {
             }
             Write::Endpoints(endpoints) => self.own.observe_endpoints(endpoints, !self.is_synced),
             Write::Network(name, network) => self.networks.observe(name, network),
-            Write::LostNetwork(name) => self.networks.lose(name),
+            Write::LostNetwork(name) => self.networks.mark_lost(name),
             Write::Sources(sources) => self.blocks.set_sources(sources),
             Write::Follow(follow) => follow(&self.client),
             Write::Flannel(vni) => self.flannel = vni,
             Write::Adopt(block) => self.blocks.add(BlockTask::Adopt(block)),
-            Write::Word(notice) => self.notices.take_word(notice, now),
+            Write::Notice(notice) => self.notices.schedule(notice, now),
             Write::Health(health) => self.notices.take_health(health, now),
             Write::Synced => {
                 self.is_synced = true;
@@ -174,13 +167,13 @@ impl Writer {
             ClusterCommand::ReleaseBlock(network, block) => {
                 self.blocks.add(BlockTask::Release(network, block));
             }
-            // There are no barriers here.
+            // This backend supports neither `apply --wait` nor borrowing addresses from other nodes.
             ClusterCommand::Acknowledge(..) | ClusterCommand::Borrow(_) | ClusterCommand::Lend(..) => {}
             ClusterCommand::Leave(decision) => self.leave(&decision),
         }
     }
 
-    /// Returns when there is something to do; None if something has to happen first.
+    /// Returns the time of the next write, or `None` if there is nothing to do until a message arrives.
     fn due(&self, now: Instant) -> Option<Instant> {
         if !self.is_synced || self.has_left || self.node.is_none() {
             return None;
@@ -188,7 +181,7 @@ impl Writer {
         let notices = self.notices.due(self.own.state().is_some());
         let notices = notices.map(|due| self.notices_at.map_or(due, |at| at.max(due)));
         let networks = self.networks.has_lost().then_some(now);
-        // What was refused is tried again, also if nothing else is due.
+        // Include `retry_at`, so that a failed write is retried even if nothing else is due.
         let due = [self.own.due(now), self.blocks.due(now), networks, notices, self.retry_at];
         let due = due.into_iter().flatten().min()?;
         Some(self.retry_at.map_or(due, |at| at.max(due)))
@@ -207,19 +200,19 @@ impl Writer {
                 let outcome = self.notices.write(&self.client, &node, self.own.state(), now);
                 self.notices_at = outcome.err().map(|error| {
                     warn!("cannot publish the node's status: {}", error_chain(&error));
-                    now + NOTICES_PAUSE
+                    now + NOTICE_RETRY_DELAY
                 });
             }
         } else {
-            // The watches find out when it is back, and report it.
-            self.retry_at = Some(now + AWAY);
+            // The watches report the outage and detect when it ends.
+            self.retry_at = Some(now + OUTAGE_POLL_INTERVAL);
         }
         self.node = Some(node);
     }
 
-    /// Writes lost networks, blocks and published objects. Blocks come before the NodeState, which names ranges that were taken.
+    /// Writes lost networks, blocks and published objects. Blocks precede the NodeState, which lists those in use.
     fn write_objects(&mut self, node: &KubeNode, now: Instant) -> Result<(), KubeError> {
-        // First of all: `tartan create-network` takes a network for deleted if there are NodeStates without it.
+        // Restore networks first: `tartan create-network` treats a network as deleted if NodeStates exist without it.
         let restored = self.networks.restore(&self.client);
         self.blocks.write(&self.client, node, &self.connection, now)?;
         self.own.set_pod_cidrs(self.blocks.taken());
@@ -231,7 +224,7 @@ impl Writer {
         restored
     }
 
-    /// Writes annotations for flannel into the Node, unless it has them. Removes them once no node runs flannel.
+    /// Writes flannel's annotations to the Node if they differ. Removes them once no node runs flannel.
     fn write_annotations(&self, node: &KubeNode) -> Result<(), KubeError> {
         let Some(state) = self.own.state() else { return Ok(()) };
         let wanted = flannel::annotation_changes(&node.metadata.annotations, &state.spec.node, self.flannel);
@@ -246,14 +239,14 @@ impl Writer {
         let Err(error) = outcome else {
             self.pauses.end();
             self.retry_at = None;
-            return self.connection.note(WRITES, None);
+            return self.connection.set_failure(WRITES, None);
         };
         let wanted = error.refusal().and_then(|refusal| refusal.retry_after).unwrap_or_default();
         self.retry_at = Some(now + self.pauses.next_pause().max(wanted));
-        self.connection.note(WRITES, Some(error_chain(&error)));
+        self.connection.set_failure(WRITES, Some(error_chain(&error)));
     }
 
-    /// Takes the node out of the cluster. It is tried once, and the caller gets the answer.
+    /// Removes this node from the cluster, and reports the result to the agent. A failure is not retried.
     fn leave(&mut self, decision: &LeaveDecision) {
         if decision.is_decided() {
             return;
@@ -272,8 +265,8 @@ impl Writer {
         self.connection.report(ClusterEvent::Left(outcome));
     }
 
-    /// Deletes all objects of this node, the NodeState last, since other agents know the node by it.
-    fn delete_own(&self) -> Result<Vec<LeftBlock>, KubeError> {
+    /// Deletes all of this node's objects. The NodeState goes last, because other agents know the node through it.
+    fn delete_own(&self) -> Result<Vec<ReleasedBlock>, KubeError> {
         let name = self.identity.name.as_str();
         let blocks = self.blocks.delete_all(&self.client)?;
         self.client.delete(&resources::node_endpoints(), name, None)?;

@@ -1,4 +1,5 @@
-//! `tartan apply --wait`: asks every live agent, through the store, whether its kernel has everything.
+//! Implements `tartan apply --wait` with a barrier: a store entry that every live agent answers once it has applied all
+//! earlier changes to its kernel.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -11,30 +12,30 @@ use tartan_store::{Change, Durability, EntryKey, Expect, StoreError, Watch};
 use crate::cluster::kv::{KvCluster, store_failure};
 use crate::cluster::{BarrierAck, BarrierId, Unconfirmed};
 
-/// The prefix of barriers: `wait/ID-NUMBER`, written by the agent that was asked. The value names the prefix of the answers.
+/// Key prefix of `apply --wait` requests (barriers). The key is `wait/ID-NUMBER`, and the value is the answers' prefix.
 pub(super) const WAITS: &str = "wait/";
-/// The prefix of answers to a barrier without a value, as release 0.1.0 writes it: `heard/ID-NUMBER/ID`, one from each agent.
+/// Key prefix of answers to a barrier from release 0.1.0, which has no value. Each agent writes `heard/ID-NUMBER/ID`.
 pub(super) const ANSWERS: &str = "heard/";
-/// The prefix of all other answers. Nobody who follows the whole store sees them: N answers for N agents would be N² events.
+/// Key prefix of answers to newer barriers. Watches on the whole store exclude it, because N answers sent to N agents
+/// would be N² events.
 pub(super) const PRIVATE_ANSWERS: &str = "~heard/";
-/// How long the agents may take: longer than each of them tries to get there.
-const PATIENCE: Duration = Duration::from_secs(15);
-/// Added to that, the time in which the lease of an agent that was already dead at the start has expired.
-const EXPIRY: Duration = Duration::from_secs(2);
-/// The prefix of the nodes' entries.
+/// How long to wait for the agents' answers. It exceeds each agent's own timeout for `apply --wait`.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+/// Extra waiting time, so that the lease of an agent that was already down at the start has certainly expired.
+const LEASE_EXPIRY_MARGIN: Duration = Duration::from_secs(2);
 const NODES: &str = "node/";
 
-/// What each agent answered, by its node's id.
+/// Each agent's answer, by node ID.
 type Answers = BTreeMap<String, BarrierAck>;
 
-/// The barrier that an entry below [`WAITS`] is.
+/// Returns the ID of the barrier that is stored under [`WAITS`]. The ID is also the key prefix for its answers.
 pub(super) fn barrier(name: &str, value: &[u8]) -> BarrierId {
     let prefix = if value == PRIVATE_ANSWERS.as_bytes() { PRIVATE_ANSWERS } else { ANSWERS };
     BarrierId(format!("{prefix}{name}"))
 }
 
 impl KvCluster {
-    /// Waits until every live agent has in its kernel what is in the store, and returns the nodes that did not confirm.
+    /// Waits until every live agent has applied the store's state to its kernel. Returns the unconfirmed nodes.
     pub(super) fn run_barrier(&self) -> Result<Unconfirmed, Failure> {
         let number = self.barriers.fetch_add(1, Ordering::Relaxed);
         let barrier = format!("{}-{number}", self.id);
@@ -50,15 +51,16 @@ impl KvCluster {
         Ok(Unconfirmed { late, absent: nodes.filter(|id| !running.contains_key(&id.to_string())).collect() })
     }
 
-    /// The names of the nodes whose leases have not expired, by id.
+    /// Returns the names of the nodes whose leases have not expired, by node ID.
     fn live_leases(&self) -> Result<BTreeMap<String, String>, StoreError> {
         let live = self.store.leases()?.into_iter().filter(|lease| lease.expires_in.is_some());
         Ok(live.map(|lease| (lease.holder, lease.name)).collect())
     }
 
-    /// The names of the running agents by id, and what they answered. An agent runs if it answers or renews its lease.
+    /// Writes the barrier and collects the answers. Also returns the names of the running nodes by ID. A node counts as
+    /// running if it answers or still has its lease.
     fn ask_all(&self, barrier: &str) -> Result<(BTreeMap<String, String>, Answers), StoreError> {
-        // Agents of release 0.1.0 answer below the first prefix whatever they are asked.
+        // Watch both prefixes, because agents of release 0.1.0 always answer under `ANSWERS`.
         let prefixes = [ANSWERS, PRIVATE_ANSWERS].map(|prefix| format!("{prefix}{barrier}/"));
         let mut watches = Vec::new();
         for prefix in &prefixes {
@@ -67,7 +69,7 @@ impl KvCluster {
         let mut names = self.live_leases()?;
         let (key, value) = (format!("{WAITS}{barrier}"), PRIVATE_ANSWERS.as_bytes());
         self.store.put(&key, value, Expect::Absent, Durability::Crash)?;
-        let deadline = Instant::now() + PATIENCE + EXPIRY;
+        let deadline = Instant::now() + ANSWER_TIMEOUT + LEASE_EXPIRY_MARGIN;
         let mut answers = Answers::new();
         while !names.keys().all(|id| answers.contains_key(id)) && Instant::now() < deadline {
             sleep_until_changed(&watches, deadline);
@@ -98,7 +100,7 @@ fn sleep_until_changed(watches: &[Box<dyn Watch>], deadline: Instant) {
     let timeout = PollTimeout::try_from(left.as_millis() + 1).unwrap_or(PollTimeout::MAX);
     let mut fds: Vec<PollFd<'_>> =
         watches.iter().map(|watch| PollFd::new(watch.as_fd(), PollFlags::POLLIN)).collect();
-    // An interrupted wait looks once too often, which is harmless.
+    // An interrupted poll only causes one extra check for changes.
     let _ = poll(&mut fds, timeout);
 }
 
@@ -112,7 +114,7 @@ fn complaint(name: &str, answer: Option<&BarrierAck>) -> Option<String> {
     match answer {
         Some(BarrierAck { reasons }) if reasons.is_empty() => None,
         Some(BarrierAck { reasons }) => Some(format!("{name}: {}", reasons.join(", "))),
-        None => Some(format!("{name}: it has not answered within {} s", PATIENCE.as_secs())),
+        None => Some(format!("{name}: it has not answered within {} s", ANSWER_TIMEOUT.as_secs())),
     }
 }
 
@@ -132,7 +134,7 @@ mod tests {
     use crate::machine::Fingerprint;
     use crate::node::Identity;
 
-    /// Starts an agent's side of the store. Its kernel always has everything.
+    /// Starts a store backend with a simulated agent that confirms every `apply --wait` at once.
     fn start(file: &Path, number: u8) -> Arc<KvCluster> {
         let identity = Identity {
             id: NodeId::from_bytes([number; 16]),
@@ -172,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn release_0_1_0_is_answered_where_it_waits() {
+    fn barriers_of_release_0_1_0_are_answered_under_the_old_prefix() {
         assert_eq!(barrier("1-0", b""), BarrierId("heard/1-0".into()));
         assert_eq!(barrier("1-0", PRIVATE_ANSWERS.as_bytes()), BarrierId("~heard/1-0".into()));
     }

@@ -1,4 +1,4 @@
-//! A store whose operations are counted.
+//! A store wrapper that counts operations for the agent's metrics.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use tartan_store::{
 
 use crate::metrics::Metrics;
 
-/// A store, and where its operations are counted.
+/// A [`Store`] that counts each operation in `metrics`.
 pub(super) struct Counted<S> {
     store: S,
     metrics: Arc<Metrics>,
@@ -27,14 +27,14 @@ impl<S> Counted<S> {
     }
 }
 
-/// Answers such as "somebody else was first" are no errors.
+/// Counts one operation. Expected outcomes, such as a write conflict, count as `ok`.
 fn count<T>(metrics: &Metrics, operation: &'static str, outcome: &Result<T, StoreError>) {
     let is_failure = matches!(outcome, Err(StoreError::Unavailable { .. } | StoreError::Refused { .. }));
     let outcome = if is_failure { "error" } else { "ok" };
     metrics.store_operations.get_or_create(&[("operation", operation), ("outcome", outcome)]).inc();
 }
 
-fn see(metrics: &Metrics, revision: Revision) {
+fn record_revision(metrics: &Metrics, revision: Revision) {
     metrics.store_revision.set(i64::try_from(revision.0).unwrap_or(i64::MAX));
 }
 
@@ -49,7 +49,7 @@ impl<S: Store> Store for Counted<S> {
 
     fn list(&self, prefix: &str) -> Result<Listing, StoreError> {
         let listing = self.count("list", self.store.list(prefix))?;
-        see(&self.metrics, listing.revision);
+        record_revision(&self.metrics, listing.revision);
         Ok(listing)
     }
 
@@ -119,7 +119,7 @@ impl Watch for CountedWatch {
         let changes = self.watch.changes();
         count(&self.metrics, "changes", &changes);
         if let Some(last) = changes.iter().flatten().last() {
-            see(&self.metrics, last.revision());
+            record_revision(&self.metrics, last.revision());
         }
         changes
     }

@@ -1,7 +1,7 @@
-//! The cluster's state in a key-value store: SQLite for the agents of one machine, etcd for many.
+//! The key-value backend: keeps the cluster's state in SQLite (for agents on one machine) or in etcd.
 //!
-//! One thread follows the store and reports what changes, another carries out commands in order and renews the lease on the
-//! node's name. The threads of the agent's socket read and write objects themselves.
+//! One thread watches the store and reports changes. Another executes the agent's commands in order and renews the
+//! lease on the node's name. The threads that serve the agent's socket read and write objects directly.
 
 mod barrier;
 mod counted;
@@ -23,14 +23,16 @@ use std::time::Duration;
 
 use anyhow::Context;
 use tartan_api::rpc::{Failure, FailureCode};
-use tartan_api::verb::{Action, Left};
+use tartan_api::verb::{Action, LeaveResult};
 use tartan_model::NodeId;
 use tartan_objects::object::{Object, ObjectKind};
 use tartan_store::{EntryKey, Lease, Sqlite, Store, StoreError};
 use tartan_store_etcd::{Etcd, EtcdUrl};
 use tracing::{error, warn};
 
-use crate::cluster::{ClusterBackend, ClusterCommand, EventSink, KnownNodes, Members, Removal, Unconfirmed};
+use crate::cluster::{
+    ClusterBackend, ClusterCommand, EventSink, KnownNodes, Members, RemoveNodeError, Unconfirmed,
+};
 use crate::config::EtcdKeys;
 use crate::metrics::Metrics;
 use crate::node::Identity;
@@ -41,36 +43,36 @@ use registration::NameHeld;
 use watcher::Watcher;
 use writer::{Write, Writer};
 
-/// How long a node counts as alive after its last renewal.
+/// Duration of the lease on the node's name. A node counts as alive for this long after its last renewal.
 const LEASE: Duration = Duration::from_secs(15);
-/// How long to wait after the store failed.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Delay before a failed store operation is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The store twice: a write that waits for another agent does not hold up what comes in.
+/// Two handles to the same store, so that a write that waits for another agent does not delay the watch.
 pub struct Stores {
-    /// For writing.
+    /// The handle for writes and direct reads.
     pub store: Arc<dyn Store>,
-    /// For following.
+    /// The handle for the watcher thread.
     pub watched: Arc<dyn Store>,
-    /// The servers, each as `HOST:PORT`.
+    /// The etcd servers, each as `HOST:PORT`. Empty for SQLite.
     pub servers: Vec<String>,
 }
 
 impl Stores {
-    /// Opens a file of this machine.
+    /// Opens a local SQLite database.
     ///
     /// # Errors
-    /// When it cannot be opened.
+    /// Fails if the file cannot be opened.
     pub fn sqlite(path: &Path, metrics: &Arc<Metrics>) -> anyhow::Result<Stores> {
         Ok(Stores::counted(Sqlite::open(path)?, Sqlite::open(path)?, metrics))
     }
 
-    /// Opens etcd, with a thread and a runtime of its own.
+    /// Creates an etcd client, which has its own thread and async runtime.
     ///
     /// # Errors
-    /// When the URL or the keys are wrong.
+    /// Fails if the URL or the credentials are invalid.
     pub fn etcd(url: &EtcdUrl, keys: &EtcdKeys, metrics: &Arc<Metrics>) -> anyhow::Result<Stores> {
-        // One connection carries many calls at once.
+        // Both handles can share one client, because its connection multiplexes requests.
         let etcd = Etcd::open(url.clone(), &keys.files())?;
         Ok(Stores { servers: url.endpoints().to_vec(), ..Stores::counted(etcd.clone(), etcd, metrics) })
     }
@@ -81,12 +83,11 @@ impl Stores {
     }
 }
 
-/// The cluster's state in a store.
 pub struct KvCluster {
     id: NodeId,
     name: String,
     store: Arc<dyn Store>,
-    /// Numbers the barriers of this agent.
+    /// The sequence number of this agent's next `apply --wait` request.
     barriers: AtomicU64,
     writes: Sender<Write>,
     writer: Mutex<Option<JoinHandle<()>>>,
@@ -95,11 +96,12 @@ pub struct KvCluster {
 }
 
 impl KvCluster {
-    /// Takes the node's name and starts both threads. `take_over` takes the name from a living holder, too. If the store
-    /// cannot be reached and `waits` says that such an error may pass, the name is taken once it can be.
+    /// Registers the node's name and starts the writer and watcher threads. With `take_over`, takes the name even if a
+    /// live node holds it. If registration fails and `waits` returns true for the error, the writer retries in the
+    /// background.
     ///
     /// # Errors
-    /// When another live node has the name, or the store cannot be used.
+    /// Fails if another live node holds the name, or if the store is unusable.
     pub fn start(
         identity: &Identity,
         stores: Stores,
@@ -155,7 +157,7 @@ impl ClusterBackend for KvCluster {
     }
 
     fn members(&self) -> Option<Members> {
-        self.store.leases().ok().map(|leases| living(&leases))
+        self.store.leases().ok().map(|leases| live_members(&leases))
     }
 
     fn is_reachable(&self) -> bool {
@@ -182,7 +184,7 @@ impl ClusterBackend for KvCluster {
         self.run_barrier()
     }
 
-    fn remove_node(&self, node: &str, known: KnownNodes) -> Result<Left, Removal> {
+    fn remove_node(&self, node: &str, known: KnownNodes) -> Result<LeaveResult, RemoveNodeError> {
         self.remove(node, known)
     }
 
@@ -194,9 +196,9 @@ impl ClusterBackend for KvCluster {
         self.is_registered
     }
 
-    /// Ends the thread that writes, too.
+    /// Stops the writer thread, and releases the lease on the node's name.
     fn stop(&self) {
-        // Nobody receives it only if the thread has ended.
+        // Sending fails only if the thread has already exited.
         let _ = self.writes.send(Write::Stop);
         let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner).take();
         if writer.is_some_and(|writer| writer.join().is_err()) {
@@ -208,13 +210,13 @@ impl ClusterBackend for KvCluster {
     }
 }
 
-/// The nodes that hold a lease which is not over.
-fn living(leases: &[Lease]) -> Members {
+/// Returns the nodes that hold an unexpired lease.
+fn live_members(leases: &[Lease]) -> Members {
     let alive = leases.iter().filter(|lease| lease.expires_in.is_some());
     Members(alive.filter_map(|lease| lease.holder.parse().ok()).collect())
 }
 
-/// Returns an error with its causes. etcd's errors name the member, so the store's URL is left out.
+/// Formats an error with its causes. The store's URL is omitted for etcd, whose errors already name the server.
 fn describe(error: &StoreError) -> String {
     match error {
         StoreError::Unavailable { store, source } if store.starts_with("etcd") => {

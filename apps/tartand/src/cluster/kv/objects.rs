@@ -1,4 +1,4 @@
-//! Reading, writing and deleting the objects that people write.
+//! Reads, writes and deletes user-defined objects in the store.
 
 use std::borrow::Cow;
 
@@ -13,23 +13,23 @@ use crate::cluster::kv::tombstones::delete_object;
 use crate::cluster::separate;
 use crate::reply::failure;
 
-/// The generation of release 0.1.0, whose agents can read these stores.
+/// The schema generation of release 0.1.0, the oldest whose agents may share this store.
 const OLDEST_GENERATION: u32 = 0;
 
 pub(super) fn get(store: &dyn Store, kind: ObjectKind, name: Option<&str>) -> Result<Vec<Object>, Failure> {
     let read = |entry: &Entry| Object::from_stored(kind, &entry.value).ok();
     let Some(name) = name else {
         let entries = store.list(kind.prefix()).map_err(store_failure)?.entries;
-        return entries.iter().filter_map(read).map(|object| whole(store, object)).collect();
+        return entries.iter().filter_map(read).map(|object| with_settings(store, object)).collect();
     };
     let key = ObjectKey::new(kind, name).ok_or_else(|| not_found(kind, name))?;
     let entry = store.get(&EntryKey::Object(key).to_string()).map_err(store_failure)?;
     let object = entry.as_ref().and_then(read).ok_or_else(|| not_found(kind, name))?;
-    Ok(vec![whole(store, object)?])
+    Ok(vec![with_settings(store, object)?])
 }
 
-/// An object with what is kept beside it.
-fn whole(store: &dyn Store, object: Object) -> Result<Object, Failure> {
+/// Adds the separately stored settings to a ClusterNetwork. Returns other objects unchanged.
+fn with_settings(store: &dyn Store, object: Object) -> Result<Object, Failure> {
     let Object::ClusterNetwork(mut network) = object else { return Ok(object) };
     let [egress_to_node, transport] = separate::keys(&network.metadata.name).map(|key| store.get(&key));
     let values = [egress_to_node.map_err(store_failure)?, transport.map_err(store_failure)?];
@@ -37,8 +37,12 @@ fn whole(store: &dyn Store, object: Object) -> Result<Object, Failure> {
     Ok(Object::ClusterNetwork(network))
 }
 
-/// Keeps beside a network what release 0.1.0 would refuse in it. Returns the rest, and whether that is as it was.
-fn put_beside<'a>(store: &dyn Store, object: &'a Object) -> Result<(Cow<'a, Object>, bool), StoreError> {
+/// Writes the ClusterNetwork settings that release 0.1.0 would reject to separate entries. Returns the object without
+/// those settings, and true if the separate entries were already up to date.
+fn put_separate_settings<'a>(
+    store: &dyn Store,
+    object: &'a Object,
+) -> Result<(Cow<'a, Object>, bool), StoreError> {
     let Object::ClusterNetwork(network) = object else { return Ok((Cow::Borrowed(object), true)) };
     let mut rest = network.clone();
     let mut is_same = true;
@@ -60,18 +64,18 @@ pub(super) fn put(store: &dyn Store, object: &Object) -> Result<Action, Failure>
     let invalid = |message: String| failure(FailureCode::Invalid, message);
     let key = ObjectKey::new(kind, &name).ok_or_else(|| invalid(format!("{kind} {name:?}: invalid name")))?;
     let key = EntryKey::Object(key).to_string();
-    // First: no agent judges by half of it.
-    let (object, is_same) = put_beside(store, object).map_err(store_failure)?;
+    // Write the separate settings first, so that no agent acts on a network without them.
+    let (object, is_same) = put_separate_settings(store, object).map_err(store_failure)?;
     let text = serde_json::to_vec(&*object).map_err(|error| invalid(error.to_string()))?;
     let old = store.get(&key).map_err(store_failure)?;
     let says_the_same =
-        |old: &Entry| Object::from_stored(kind, &old.value).is_ok_and(|old| old.says_the_same(&object));
+        |old: &Entry| Object::from_stored(kind, &old.value).is_ok_and(|old| old.eq_ignoring_source(&object));
     let action = match &old {
         Some(old) if is_same && (old.value == text || says_the_same(old)) => Action::Unchanged,
         Some(_) => Action::Configured,
         None => Action::Created,
     };
-    // An object that says the same may come from another line, which is kept.
+    // Compare the bytes: even if the object is unchanged, the source file and line stored with it may have changed.
     if old.is_none_or(|old| old.value != text) {
         store.put(&key, &text, Expect::Any, Durability::Power).map_err(store_failure)?;
     }
@@ -85,7 +89,7 @@ pub(super) fn delete(
     is_remembered: &dyn Fn() -> bool,
 ) -> Result<(), Failure> {
     let key = ObjectKey::new(kind, name).ok_or_else(|| not_found(kind, name))?;
-    // A network that the store has lost is put back first.
+    // A network that exists only in memory cannot be deleted until an agent has restored it to the store.
     let is_remembered = || kind != ObjectKind::ClusterNetwork && is_remembered();
     let deleted = delete_object(store, &key, is_remembered).and_then(|is_gone| {
         if let Some(name) = key.network_name() {
@@ -132,9 +136,9 @@ mod tests {
 ---
 {apiVersion: security.istio.io/v1, kind: AuthorizationPolicy, metadata: {name: web}, spec: {rules: [{}]}}";
 
-    /// Agents of release 0.1.0 read the same store.
+    /// Newer settings are stored separately, because agents of release 0.1.0 may read the same store.
     #[test]
-    fn a_network_with_newer_keys_is_whole_again_when_it_is_read() {
+    fn newer_network_settings_are_stored_separately_and_merged_on_read() {
         const OLD: &str = "{apiVersion: tartan.dev/v1alpha1, kind: ClusterNetwork, metadata: {name: default}";
         let folder = tempfile::tempdir().unwrap();
         let store = Sqlite::open(&folder.path().join("s.db")).unwrap();

@@ -1,10 +1,11 @@
-//! Detects that the store was wiped, replaced or restored from a backup, and has what this node owns written again.
+//! Detects that the store was wiped, replaced or restored from a backup, and arranges for this node's entries to be
+//! written again.
 //!
-//! Then nothing is forgotten. Blocks of this node, and the networks and their IPPools, which all nodes share, are restored
-//! here; the node itself and its pods' interfaces are published again by the agent, which is told that they are lost. What
-//! other nodes own stays known until they write it again. Policies and what they refer to are written by people only: they
-//! stay in force until somebody applies or deletes them. An older state of an entry counts after a while, if nobody
-//! overwrites it.
+//! The agent keeps all lost entries in memory. This module restores the node's blocks, and the networks and IPPools
+//! that all nodes share. The agent is notified, and publishes the node and its pods' interfaces again. Other nodes'
+//! entries stay in memory until their owners rewrite them. Only users write policies and related objects, so these stay
+//! in force until a user applies or deletes them. An outdated value in the store is accepted if no node overwrites it
+//! in time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher};
@@ -21,57 +22,58 @@ use crate::cluster::OwnEntry;
 use crate::cluster::entry::encode;
 use crate::cluster::kv::barrier::WAITS;
 
-/// How long others have to overwrite older states of what they own; then the store is believed again.
-const OVERWRITING: Duration = Duration::from_secs(60);
+/// How long nodes have to overwrite outdated values of their entries. After that, the store's values are accepted.
+const GRACE_PERIOD: Duration = Duration::from_secs(60);
 
-/// An entry to be written again, unless another node was quicker.
+/// A lost entry to write again, unless another node writes it first.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Restore {
     pub(super) key: String,
     pub(super) value: Vec<u8>,
     pub(super) expect: Expect,
-    /// The store's revision that it is known by; a later deletion holds.
+    /// The revision at which this node last saw the entry. The entry is not restored if it has a newer tombstone.
     pub(super) known: Revision,
 }
 
-/// What a listing changes.
+/// The result of comparing a full listing of the store with the known entries.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ListingDiff {
     pub(super) changes: Vec<Change>,
     pub(super) restores: Vec<Restore>,
-    /// What the agent has to publish again.
+    /// This node's entries that the agent must publish again.
     pub(super) lost: Vec<OwnEntry>,
-    /// The store was wiped, replaced or restored.
+    /// True if the store was wiped, replaced or restored from a backup.
     pub(super) is_other_store: bool,
 }
 
-/// The entries that were reported as updates; those of other kinds, of which there may be many, are passed over.
+/// Tracks the store entries that were reported to the agent, to detect their loss. All other keys are ignored.
 pub(super) struct StoreRecovery {
     this: NodeId,
     known: BTreeMap<Box<str>, Known>,
     history: Option<History>,
-    /// Entries that the store lacks, or has in an older state, of that revision.
+    /// The entries that are kept in memory only. The value is `None` if the store lacks the entry, and otherwise the
+    /// revision of the store's outdated value.
     remembered: BTreeMap<Box<str>, Option<Revision>>,
-    /// When the store became another.
+    /// The time at which a wipe, replacement or restore of the store was detected.
     since: Option<Instant>,
 }
 
 struct Known {
     revision: Revision,
-    /// Tells whether a value is the one that is known.
+    /// A hash of the value, to detect whether the store has the same value.
     digest: u64,
     writer: EntryWriter,
-    /// Of a block, and of a pod's interface.
+    /// The node that owns the entry. Set only for blocks and pod interfaces.
     owner: Option<NodeId>,
 }
 
-/// Who writes an entry again when the store has lost it.
+/// The party that writes an entry again after the store has lost it.
 enum EntryWriter {
-    /// Its owner, or a person.
+    /// Another node that owns the entry, or a user.
     Others,
-    /// The agent publishes it.
+    /// This node's agent, which publishes the entry again.
     Agent(OwnEntry),
-    /// It is restored from here, with this value.
+    /// This module, which restores the given value.
     Recovery(Box<[u8]>),
 }
 
@@ -81,14 +83,14 @@ impl StoreRecovery {
         StoreRecovery { this, known, history: None, remembered, since: None }
     }
 
-    /// Compares everything that the store has with what is known.
+    /// Compares a full listing of the store with the known entries.
     pub(super) fn compare(&mut self, listing: Listing, now: Instant) -> ListingDiff {
         let before = self.history.replace(listing.history.clone());
         let is_other_store = before.as_ref().is_some_and(|before| *before != listing.history);
         let is_same_file = before.is_some_and(|before| before.store == listing.history.store);
         let (deleted, entries): (Vec<Entry>, Vec<Entry>) =
             listing.entries.into_iter().partition(|entry| entry.key.starts_with(DELETED));
-        // Whoever waited at a barrier before this gap has given up, or will.
+        // Skip `apply --wait` requests made while this node was not watching: they have timed out or soon will.
         let entries = entries.into_iter().filter(|entry| !entry.key.starts_with(WAITS));
         let mut diff = ListingDiff { is_other_store, ..ListingDiff::default() };
         let mut missing: BTreeSet<Box<str>> = self.known.keys().cloned().collect();
@@ -104,7 +106,7 @@ impl StoreRecovery {
             }
         }
         if is_other_store && !is_same_file {
-            // Revisions of another store do not compare: any deletion that it knows came after all that is known.
+            // Revisions of different stores are not comparable, so treat every tombstone in the new store as newer.
             self.known.values_mut().for_each(|known| known.revision = Revision(0));
         }
         for key in missing {
@@ -118,7 +120,7 @@ impl StoreRecovery {
         diff
     }
 
-    /// Notes a change that is reported; returns false if it is of a kind that is passed over.
+    /// Records a change. Returns false for tombstones and unrecognized keys, which are not reported to the agent.
     pub(super) fn note(&mut self, change: &Change) -> bool {
         let key = change.key();
         let Some(parsed) = EntryKey::parse(key).filter(|parsed| !matches!(parsed, EntryKey::Deleted(_)))
@@ -142,10 +144,10 @@ impl StoreRecovery {
         true
     }
 
-    /// The changes that follow for entries that are known from memory only: a node that is gone takes its endpoints along, and a
-    /// tombstone its object.
-    pub(super) fn consequences(&self, change: &Change) -> Vec<Change> {
-        let is_meant: Box<dyn Fn(&str) -> bool> = match (EntryKey::parse(change.key()), change) {
+    /// Returns the deletions that `change` implies for entries that are kept in memory only. Deleting a node deletes
+    /// its endpoints, and a tombstone deletes its object.
+    pub(super) fn implied_deletions(&self, change: &Change) -> Vec<Change> {
+        let is_affected: Box<dyn Fn(&str) -> bool> = match (EntryKey::parse(change.key()), change) {
             (Some(EntryKey::Node(id)), Change::Delete { .. }) => {
                 let endpoints = EntryKey::endpoints_of(id);
                 Box::new(move |key| key.starts_with(&endpoints))
@@ -155,33 +157,34 @@ impl StoreRecovery {
             }),
             _ => return Vec::new(),
         };
-        let lost = self.remembered.iter().filter(|(key, older)| older.is_none() && is_meant(key));
+        let lost = self.remembered.iter().filter(|(key, older)| older.is_none() && is_affected(key));
         lost.map(|(key, _)| Change::Delete { key: key.to_string(), revision: Revision(0) }).collect()
     }
 
-    /// Whether it is time to believe the store in what nobody has overwritten; then list again. `living` returns the ids of
-    /// the nodes that live, or None if the store cannot say.
+    /// Once the grace period has passed, accepts the store's state for entries that their owners have not rewritten.
+    /// Returns true if the caller must list the store again. `living` returns the IDs of the live nodes, or `None` if
+    /// the store is unreachable.
     pub(super) fn accept_store_state(
         &mut self,
         now: Instant,
         living: impl FnOnce() -> Option<BTreeSet<NodeId>>,
     ) -> bool {
-        if self.since.is_none_or(|since| now.duration_since(since) < OVERWRITING) {
+        if self.since.is_none_or(|since| now.duration_since(since) < GRACE_PERIOD) {
             return false;
         }
         let Some(living) = living() else { return false };
         self.since = None;
         let is_accepted =
-            |key: &str, older: Option<Revision>| older.is_some() || self.is_given_up(key, &living);
+            |key: &str, older: Option<Revision>| older.is_some() || self.is_abandoned(key, &living);
         let accepted = self.remembered.iter().filter(|(key, older)| is_accepted(key, **older));
         let accepted: BTreeSet<Box<str>> = accepted.map(|(key, _)| key.clone()).collect();
         self.remembered.retain(|key, _| !accepted.contains(key));
         !accepted.is_empty()
     }
 
-    /// Whether the owner of a block or an endpoint lives, is in the store, and has not written it again. A node that is away
-    /// will.
-    fn is_given_up(&self, key: &str, living: &BTreeSet<NodeId>) -> bool {
+    /// Returns true if the owner of a lost block or endpoint is alive and back in the store, and so would have
+    /// rewritten the entry if it still used it. An owner that is down may rewrite it later.
+    fn is_abandoned(&self, key: &str, living: &BTreeSet<NodeId>) -> bool {
         let owner = self.known.get(key).and_then(|known| known.owner);
         owner.is_some_and(|owner| {
             let node = EntryKey::Node(owner).to_string();
@@ -191,7 +194,7 @@ impl StoreRecovery {
         })
     }
 
-    /// What is known from memory only, in words.
+    /// Returns a message for the user about the entries that are kept in memory only, or `None` if there are none.
     pub(super) fn summary(&self) -> Option<String> {
         const OWNED: [(&str, &str, &str); 7] = [
             (NETWORKS, "network", "networks"),
@@ -224,7 +227,7 @@ impl StoreRecovery {
         })
     }
 
-    /// How many entries of each kind are known from memory only, in words; None if of none.
+    /// Counts the memory-only entries by kind, as text such as "1 network, 2 blocks". Returns `None` if there are none.
     fn count(&self, kinds: &[(&str, &str, &str)]) -> Option<String> {
         let counted = kinds.iter().filter_map(|(prefix, one, many)| {
             match self.remembered.keys().filter(|key| key.starts_with(prefix)).count() {
@@ -236,27 +239,27 @@ impl StoreRecovery {
         Some(counted.collect::<Vec<_>>().join(", ")).filter(|text| !text.is_empty())
     }
 
-    /// Whether what is known of an entry is newer than what the store has.
+    /// Returns true if the store's `entry` is older than the value that this node knows.
     fn is_older(&self, entry: &Entry, is_other_store: bool, is_same_file: bool) -> bool {
         let key = entry.key.as_str();
         if !is_other_store {
             return self.remembered.get(key) == Some(&Some(entry.revision));
         }
         let Some(known) = self.known.get(key) else { return false };
-        // Its owner was quicker than this listing, and what it wrote again has another revision.
+        // An equal value is not older, even at another revision: its owner may already have rewritten the entry.
         if known.digest == digest(entry) {
             return false;
         }
-        // The agent compares its own entries with what it wants, and corrects them. The store may even have a newer value than
-        // the known one, from a write that waited during the outage.
+        // The agent compares its own entries with their desired values, and corrects them. The store's value may even
+        // be newer than the known one, if a write was queued during the outage.
         if matches!(known.writer, EntryWriter::Agent(_)) {
             return false;
         }
         if is_same_file && entry.revision < known.revision {
             return true;
         }
-        // Revisions of another store do not compare. This node knows best what it owns, unless a node that came since, and
-        // could not know, has taken it.
+        // Revisions of different stores are not comparable. This node keeps its own block, unless the block was claimed
+        // by a node that joined after the loss and could not know that it was in use.
         match (&known.writer, EntryKey::parse(key)) {
             (EntryWriter::Recovery(_), Some(EntryKey::Block(_))) => Owner::read(&entry.value)
                 .is_none_or(|owner| self.known.contains_key(EntryKey::Node(owner).to_string().as_str())),
@@ -264,7 +267,7 @@ impl StoreRecovery {
         }
     }
 
-    /// Whether the store says that an object was deleted after the state that is known of it.
+    /// Returns true if `deleted` has a tombstone for `key` that is newer than the entry's known revision.
     fn was_deleted(&self, key: &str, deleted: &[Entry]) -> bool {
         let Some(object) = EntryKey::parse(key).and_then(EntryKey::into_object) else { return false };
         let tombstone = EntryKey::Deleted(object).to_string();
@@ -272,7 +275,8 @@ impl StoreRecovery {
         deleted.iter().any(|entry| entry.key == tombstone && entry.revision > known)
     }
 
-    /// Keeps an entry that the store lacks, or has in the older state of `found`.
+    /// Keeps an entry in memory that the store lacks (`found` is `None`) or has only at the outdated revision `found`.
+    /// Schedules a rewrite if this node is responsible for the entry.
     fn remember(&mut self, key: &str, found: Option<Revision>, diff: &mut ListingDiff) {
         let Some(known) = self.known.get(key) else { return };
         match &known.writer {
@@ -297,7 +301,7 @@ impl StoreRecovery {
             EntryKey::Block(_) if Owner::read(value) == Some(self.this) => {
                 EntryWriter::Recovery(value.into())
             }
-            // Without its IPPools a network would have other pools.
+            // IPPools are restored together with networks, because a network would have different pools without them.
             EntryKey::Object(ObjectKey { kind: ObjectKind::ClusterNetwork | ObjectKind::IpPool, .. })
             | EntryKey::EgressToNode(_)
             | EntryKey::Transport(_) => EntryWriter::Recovery(value.into()),
@@ -306,8 +310,8 @@ impl StoreRecovery {
     }
 }
 
-/// Hashes an entry's value. A node's measurements are left out: they go back and forth, so their owner may find the restored
-/// value correct, or may have written a new one already, and would not write again.
+/// Hashes an entry's value. A node's `health` and `unreachable` fields are excluded because they change back and forth:
+/// the owner may find the restored value correct, or may already have written a new one, and would not write again.
 fn digest(entry: &Entry) -> u64 {
     let node =
         entry.key.starts_with(NODES).then(|| serde_json::from_slice::<Node>(&entry.value).ok()).flatten();
@@ -317,13 +321,13 @@ fn digest(entry: &Entry) -> u64 {
     hasher.finish()
 }
 
-/// Returns the singular and the plural by which messages count objects of a kind.
+/// Returns the singular and plural nouns for a kind of object, for use in messages.
 fn nouns(kind: ObjectKind) -> [String; 2] {
     let name = match kind {
         ObjectKind::Policy(_) => {
             return [0, 1].map(|at| kind.words().get(at).copied().unwrap_or_default().into());
         }
-        // Plain "nodes" are the members of the cluster.
+        // Avoid the word "nodes", which in messages means the members of the cluster.
         ObjectKind::Node => "Node object",
         _ => kind.name(),
     };
@@ -365,7 +369,7 @@ mod tests {
         ]
     }
 
-    /// Lists, and notes what is told.
+    /// Compares a listing and records the resulting changes, as the watcher does.
     fn list(recovery: &mut StoreRecovery, listing: Listing) -> ListingDiff {
         let diff = recovery.compare(listing, Instant::now());
         for change in &diff.changes {
@@ -388,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_gone_from_the_same_history_is_gone() {
+    fn entries_missing_from_the_same_store_are_deleted() {
         let mut recovery = agent();
         let diff = list(&mut recovery, listing("a", 0, before()[..2].to_vec()));
         assert_eq!(diff.changes.len(), 5);
@@ -402,18 +406,22 @@ mod tests {
         assert_eq!(diff.changes, []);
         assert_eq!(restores(&diff), [(BLOCK, Expect::Absent), ("network/default", Expect::Absent)]);
         assert_eq!(diff.lost, [OwnEntry::Node]);
-        let told = recovery.summary().unwrap();
-        assert!(told.contains(": 1 network, 2 nodes, 2 blocks."), "{told}");
-        // The list of the same store again, as after another gap, takes nothing away either.
+        let reported = recovery.summary().unwrap();
+        assert!(reported.contains(": 1 network, 2 nodes, 2 blocks."), "{reported}");
+        // A second listing of the wiped store, as after another watch interruption, also deletes nothing.
         assert_eq!(list(&mut recovery, listing("b", 1, vec![])), ListingDiff::default());
-        // Everybody has put back.
+        // All owners have rewritten their entries.
         let again: Vec<Entry> =
             before().into_iter().map(|old| Entry { revision: Revision(old.revision.0 - 8), ..old }).collect();
         for entry in again {
             recovery.note(&Change::Put(entry));
         }
         assert_eq!(recovery.summary(), None);
-        assert_eq!(list(&mut recovery, listing("b", 1, vec![])).changes.len(), 5, "now they would be gone");
+        assert_eq!(
+            list(&mut recovery, listing("b", 1, vec![])).changes.len(),
+            5,
+            "missing entries are now deleted"
+        );
     }
 
     #[test]
@@ -444,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_others_wrote_again_before_the_listing_are_theirs() {
+    fn entries_rewritten_before_the_listing_are_accepted() {
         let mut recovery = agent();
         let again = before().into_iter().map(|old| Entry { revision: Revision(old.revision.0 - 8), ..old });
         let diff = list(&mut recovery, listing("a", 1, again.collect()));
@@ -452,18 +460,18 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_that_is_back_loses_what_it_does_not_write_again() {
+    fn entries_that_a_live_owner_does_not_rewrite_are_dropped() {
         let mut recovery = agent();
         list(&mut recovery, listing("b", 1, vec![entry(&node(PEER), b"peer", 3)]));
         recovery.note(&Change::Put(entry(&node(ME), b"me", 4)));
         recovery.note(&Change::Put(entry(BLOCK, &Owner::text(ME), 5)));
         assert!(recovery.summary().unwrap().contains(": 1 network, 1 block."));
-        let later = || Instant::now() + OVERWRITING;
+        let later = || Instant::now() + GRACE_PERIOD;
         let nobody = BTreeSet::new();
-        assert!(!recovery.accept_store_state(later(), || None), "the store is away");
+        assert!(!recovery.accept_store_state(later(), || None), "the store is unreachable");
         let mut away = recovery;
         away.since = Some(Instant::now());
-        assert!(!away.accept_store_state(later(), || Some(nobody)), "it may come back with it");
+        assert!(!away.accept_store_state(later(), || Some(nobody)), "the owner may still return");
         let mut recovery = agent();
         list(&mut recovery, listing("b", 1, vec![entry(&node(PEER), b"peer", 3)]));
         recovery.note(&Change::Put(entry(&node(ME), b"me", 4)));
@@ -477,11 +485,14 @@ mod tests {
         let diff = list(&mut recovery, listing("b", 1, now));
         let gone = Change::Delete { key: OTHERS.into(), revision: Revision(0) };
         assert!(diff.changes.contains(&gone), "{:?}", diff.changes);
-        assert!(recovery.summary().unwrap().contains(": 1 network."), "that somebody has to put back");
+        assert!(
+            recovery.summary().unwrap().contains(": 1 network."),
+            "the network stays until it is restored"
+        );
     }
 
     #[test]
-    fn policies_of_a_wiped_store_stay_until_somebody_deletes_them_and_nobody_puts_them_back() {
+    fn policies_of_a_wiped_store_stay_in_memory_until_deleted_and_are_not_restored() {
         let mut recovery = agent();
         let policies = ["policy/shop/web", "policy/shop/db", "namespace/shop", "globalnetworkpolicy/all"];
         let entries = policies.iter().zip(20..).map(|(key, revision)| entry(key, b"p", revision));
@@ -491,21 +502,21 @@ mod tests {
         let diff = list(&mut recovery, listing("b", 1, vec![]));
         assert_eq!(diff.changes, []);
         assert!(diff.restores.iter().all(|back| !policies.contains(&back.key.as_str())));
-        let told = recovery.summary().unwrap();
-        assert!(told.ends_with(": 2 NetworkPolicies, 1 Namespace, 1 globalnetworkpolicy"), "{told}");
-        assert!(!recovery.accept_store_state(Instant::now() + OVERWRITING, || Some(BTreeSet::new())));
-        // The word of it comes by the watch, or in a listing after a gap.
-        let word = Change::Put(entry("deleted/policy/shop/web", b"null", 2));
+        let reported = recovery.summary().unwrap();
+        assert!(reported.ends_with(": 2 NetworkPolicies, 1 Namespace, 1 globalnetworkpolicy"), "{reported}");
+        assert!(!recovery.accept_store_state(Instant::now() + GRACE_PERIOD, || Some(BTreeSet::new())));
+        // A tombstone arrives either through the watch, or in a listing after the watch was interrupted.
+        let deletion = Change::Put(entry("deleted/policy/shop/web", b"null", 2));
         let gone = |key: &str| Change::Delete { key: key.into(), revision: Revision(0) };
-        assert_eq!(recovery.consequences(&word), [gone("policy/shop/web")]);
+        assert_eq!(recovery.implied_deletions(&deletion), [gone("policy/shop/web")]);
         recovery.note(&gone("policy/shop/web"));
-        assert_eq!(recovery.consequences(&word), []);
+        assert_eq!(recovery.implied_deletions(&deletion), []);
         let diff = list(&mut recovery, listing("b", 1, vec![entry("deleted/policy/shop/db", b"null", 3)]));
         assert_eq!(diff.changes, [gone("policy/shop/db")]);
     }
 
     #[test]
-    fn a_removed_node_takes_its_pods_along_and_own_pods_are_published_again() {
+    fn removing_a_node_deletes_its_pods_and_own_pods_are_published_again() {
         let mut recovery = agent();
         let key = |id: NodeId| format!("{}c1/eth0", EntryKey::endpoints_of(id));
         recovery.note(&Change::Put(entry(&key(ME), b"mine", 20)));
@@ -515,30 +526,33 @@ mod tests {
         assert_eq!(diff.lost, [OwnEntry::Endpoint(own), OwnEntry::Node]);
         assert!(recovery.summary().unwrap().contains("2 blocks, 2 pod interfaces."));
         let gone = Change::Delete { key: node(PEER), revision: Revision(30) };
-        assert_eq!(recovery.consequences(&gone), [Change::Delete { key: key(PEER), revision: Revision(0) }]);
+        assert_eq!(
+            recovery.implied_deletions(&gone),
+            [Change::Delete { key: key(PEER), revision: Revision(0) }]
+        );
     }
 
     #[test]
     fn a_network_that_was_deleted_since_the_wipe_stays_deleted() {
         let mut recovery = agent();
-        // The word of another store's revision 2 is newer than all that is known of revision 10 of this one.
-        let word = entry("deleted/default", b"", 2);
-        let diff = list(&mut recovery, listing("b", 1, vec![word.clone()]));
+        // A tombstone at revision 2 of the new store is newer than an entry at revision 10 of the previous store.
+        let deletion = entry("deleted/default", b"", 2);
+        let diff = list(&mut recovery, listing("b", 1, vec![deletion.clone()]));
         assert_eq!(diff.changes.iter().map(Change::key).collect::<Vec<_>>(), ["network/default"]);
         assert!(restores(&diff).iter().all(|(key, _)| !key.starts_with(NETWORKS)));
-        // Who waits for it to be put back by others sees it in a later listing, too.
+        // An agent that already keeps the network in memory also deletes it when a later listing has the tombstone.
         let mut recovery = agent();
         list(&mut recovery, listing("b", 1, vec![]));
-        let diff = list(&mut recovery, listing("b", 1, vec![word]));
+        let diff = list(&mut recovery, listing("b", 1, vec![deletion]));
         assert_eq!(diff.changes.iter().map(Change::key).collect::<Vec<_>>(), ["network/default"]);
     }
 
     #[test]
-    fn a_deleted_network_takes_its_transport_along() {
+    fn deleting_a_network_deletes_its_transport_entry() {
         let mut recovery = agent();
         recovery.note(&Change::Put(entry("transport/default", b"{}", 20)));
         list(&mut recovery, listing("b", 1, vec![]));
-        let changes = recovery.consequences(&Change::Put(entry("deleted/default", b"", 2)));
+        let changes = recovery.implied_deletions(&Change::Put(entry("deleted/default", b"", 2)));
         assert_eq!(
             changes.iter().map(Change::key).collect::<Vec<_>>(),
             ["network/default", "transport/default"]
@@ -546,7 +560,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_of_before_does_not_hold_for_a_network_that_was_made_anew() {
+    fn an_older_tombstone_does_not_apply_to_a_recreated_network() {
         let mut recovery = agent();
         let diff = list(&mut recovery, listing("a", 1, vec![entry("deleted/default", b"", 9)]));
         assert!(restores(&diff).contains(&("network/default", Expect::Absent)));
@@ -556,7 +570,7 @@ mod tests {
     }
 
     #[test]
-    fn of_an_earlier_state_what_is_known_to_be_newer_holds_and_ours_goes_over_it() {
+    fn after_a_backup_is_restored_newer_values_are_kept_and_own_entries_rewritten() {
         let mut recovery = agent();
         let older = vec![
             entry("network/default", b"old net", 3),
@@ -566,22 +580,22 @@ mod tests {
             entry("block/default/10.244.9.0-24", &Owner::text(PEER), 6),
         ];
         let diff = list(&mut recovery, listing("a", 1, older.clone()));
-        let told: Vec<&str> = diff.changes.iter().map(Change::key).collect();
-        assert_eq!(told, [node(ME).as_str(), "block/default/10.244.9.0-24"]);
+        let reported: Vec<&str> = diff.changes.iter().map(Change::key).collect();
+        assert_eq!(reported, [node(ME).as_str(), "block/default/10.244.9.0-24"]);
         assert_eq!(
             restores(&diff),
             [(BLOCK, Expect::Revision(Revision(5))), ("network/default", Expect::Revision(Revision(3)))]
         );
-        // Nobody else put anything back: after a while the store is believed, but what it lacks stays known.
+        // After the grace period, outdated values in the store are accepted, but missing entries stay in memory.
         assert!(!recovery.accept_store_state(Instant::now(), || unreachable!("it is too early")));
-        assert!(recovery.accept_store_state(Instant::now() + OVERWRITING, || Some(BTreeSet::new())));
-        let told = list(&mut recovery, listing("a", 1, older)).changes;
-        assert!(told.iter().any(|change| change.key() == node(PEER)));
+        assert!(recovery.accept_store_state(Instant::now() + GRACE_PERIOD, || Some(BTreeSet::new())));
+        let reported = list(&mut recovery, listing("a", 1, older)).changes;
+        assert!(reported.iter().any(|change| change.key() == node(PEER)));
         assert!(recovery.summary().unwrap().contains(": 1 block."));
     }
 
     #[test]
-    fn a_block_that_a_node_of_before_seems_to_have_is_ours_and_one_of_a_new_node_is_its() {
+    fn own_block_is_reclaimed_from_a_known_node_but_not_from_a_new_node() {
         for (other, ours) in [(PEER, true), (NEW, false)] {
             let mut recovery = agent();
             let diff = list(&mut recovery, listing("b", 1, vec![entry(BLOCK, &Owner::text(other), 2)]));

@@ -1,4 +1,4 @@
-//! Writes that the store refuses while it takes others.
+//! Tracks writes that a reachable store refuses, for example for lack of permission, and retries them periodically.
 
 use std::time::{Duration, Instant};
 use tartan_model::Code;
@@ -6,15 +6,15 @@ use tartan_model::Code;
 use crate::cluster::ClusterNote;
 use crate::cluster::kv::writer::{Write, replaces};
 
-/// How long refused writes wait at least: somebody may grant the permission, or raise the server's limit.
-const RETRY: Duration = Duration::from_secs(5);
+/// Minimum interval between retries. An administrator may grant the permission or raise the server's limit at any time.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The refused writes, each with the reason.
+/// The refused writes, each with the store's error message.
 #[derive(Default)]
 pub(super) struct RefusedWrites {
     writes: Vec<(Write, String)>,
     retry_at: Option<Instant>,
-    /// What was reported of them last.
+    /// The message that was last reported about the refused writes.
     reported: Option<String>,
 }
 
@@ -23,21 +23,21 @@ impl RefusedWrites {
         self.writes.push((write, reason));
     }
 
-    /// Forgets those that a new write makes needless.
+    /// Drops the refused writes that `write` supersedes.
     pub(super) fn replace(&mut self, write: &Write) {
         self.writes.retain(|(waiting, _)| !replaces(write, waiting));
     }
 
-    /// Takes all of them out if it is time to try them again.
+    /// Removes and returns all refused writes if a retry is due.
     pub(super) fn take_due(&mut self, now: Instant) -> Vec<Write> {
         if self.writes.is_empty() || self.retry_at.is_some_and(|at| now < at) {
             return Vec::new();
         }
-        self.retry_at = Some(now + RETRY);
+        self.retry_at = Some(now + RETRY_INTERVAL);
         self.writes.drain(..).map(|(write, _)| write).collect()
     }
 
-    /// Returns what people should know of them, if that has changed.
+    /// Returns the user-facing messages about refused writes, or `None` if they have not changed since the last call.
     pub(super) fn changed_notes(&mut self) -> Option<Vec<ClusterNote>> {
         let message = self.writes.first().map(|(_, reason)| match self.writes.len() {
             1 => format!("the store: {reason}"),
@@ -73,8 +73,8 @@ mod tests {
     const REFUSED: &str = "block/default/10.244.1.0-24";
     const TAKEN: &str = "block/default/10.244.2.0-24";
 
-    /// A store that refuses one key.
-    struct Picky(Sqlite);
+    /// A store that refuses writes to the key `REFUSED`.
+    struct RefusingStore(Sqlite);
 
     fn check(key: &str) -> Result<(), StoreError> {
         if key != REFUSED {
@@ -83,7 +83,7 @@ mod tests {
         Err(StoreError::Refused { key: key.into(), source: "permission denied".into() })
     }
 
-    impl Store for Picky {
+    impl Store for RefusingStore {
         fn kind(&self) -> &'static str {
             self.0.kind()
         }
@@ -143,9 +143,9 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_entry_is_named_and_holds_up_no_other() {
+    fn a_refused_write_is_reported_and_does_not_block_others() {
         let folder = tempfile::tempdir().unwrap();
-        let store = Arc::new(Picky(Sqlite::open(&folder.path().join("s.db")).unwrap()));
+        let store = Arc::new(RefusingStore(Sqlite::open(&folder.path().join("s.db")).unwrap()));
         let identity = Identity {
             id: NodeId::from_bytes([1; 16]),
             name: "n1".parse().unwrap(),
@@ -169,8 +169,8 @@ mod tests {
                 break notes;
             }
         };
-        let told: Vec<&str> = notes.iter().map(|note| note.message.as_str()).collect();
-        assert_eq!(told, [format!("the store: {REFUSED} cannot be changed: permission denied")]);
+        let messages: Vec<&str> = notes.iter().map(|note| note.message.as_str()).collect();
+        assert_eq!(messages, [format!("the store: {REFUSED} cannot be changed: permission denied")]);
         assert!(store.get(TAKEN).unwrap().is_some());
         writes.send(Write::Stop).unwrap();
         thread.join().unwrap();
@@ -184,9 +184,9 @@ mod tests {
         assert!(refused.changed_notes().is_some());
         assert_eq!(refused.take_due(now).len(), 1);
         refused.add(Write::Restore(Vec::new()), "no".into());
-        assert!(refused.changed_notes().is_none(), "it is known");
-        assert!(refused.take_due(now + RETRY / 2).is_empty());
-        assert_eq!(refused.take_due(now + RETRY).len(), 1);
-        assert!(refused.changed_notes().is_some_and(|notes| notes.is_empty()), "they are written");
+        assert!(refused.changed_notes().is_none(), "the refusal was already reported");
+        assert!(refused.take_due(now + RETRY_INTERVAL / 2).is_empty());
+        assert_eq!(refused.take_due(now + RETRY_INTERVAL).len(), 1);
+        assert!(refused.changed_notes().is_some_and(|notes| notes.is_empty()), "the note is cleared");
     }
 }

@@ -1,4 +1,5 @@
-//! Taking the node's name in the store, and what goes with it.
+//! Registers the node in the store: takes the lease on its name, detects clones that have its ID, and takes over the
+//! entries of a previous node with the same name.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -14,17 +15,17 @@ use tracing::{info, warn};
 
 use crate::cluster::entry::encode;
 use crate::cluster::kv::barrier::{ANSWERS, PRIVATE_ANSWERS, WAITS};
-use crate::cluster::kv::{LEASE, living};
+use crate::cluster::kv::{LEASE, live_members};
 use crate::cluster::{IdentityTaken, Members};
-use crate::machine::{Fingerprint, Likeness};
+use crate::machine::{Fingerprint, FingerprintMatch};
 use crate::node::Identity;
 
-/// How much longer than its term a lease may seem to live: etcd rounds to seconds.
+/// Extra time to wait for a lease to expire, because etcd rounds lease times to whole seconds.
 const ROUNDING: Duration = Duration::from_secs(2);
-/// How often leases are read while an agent waits for one to expire.
-const LOOK: Duration = Duration::from_millis(250);
+/// Interval between reads of the leases while the agent waits for one to expire.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The name is another live node's.
+/// The error returned if another live node holds this node's name.
 #[derive(Debug, Error)]
 #[error(
     "the name {name} is held by the live node {holder} for another {} s; choose another node_name, or take it over with --take-over",
@@ -36,14 +37,14 @@ pub(super) struct NameHeld {
     left: Duration,
 }
 
-/// What a node says in the store of the machine that it runs on.
+/// The store entry that binds a node ID to a node name and a machine.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Claim {
     name: NodeName,
     machine: Fingerprint,
 }
 
-/// Takes the name's lease, and takes over what a node of that name with another id left.
+/// Takes the lease on the node's name, and takes over the blocks of a previous node with the same name but another ID.
 pub(super) fn register(identity: &Identity, store: &dyn Store, force: bool) -> anyhow::Result<()> {
     let (name, holder) = (&identity.name, identity.id.to_string());
     let found =
@@ -65,19 +66,20 @@ pub(super) fn register(identity: &Identity, store: &dyn Store, force: bool) -> a
 /// The state of a node's id in the store before the node registers.
 #[derive(Debug, Default)]
 struct Found {
-    /// The entry that tells the machine with this id.
+    /// The [`Claim`] entry for this ID, which identifies the machine that last used it.
     claim: Option<Entry>,
-    /// A copy of this node that was stopped had its name, too.
+    /// True if a clone that this agent has just stopped had the same name as this node.
     has_own_name: bool,
 }
 
-/// Refuses an id that a living node on another machine has, unless that node is the copy: then its lease is taken away.
+/// Checks whether a live agent on another machine uses this node's ID. If so, fails with [`IdentityTaken`], unless this
+/// node is the original, in which case it takes away the clone's lease.
 fn find_copies(identity: &Identity, store: &dyn Store) -> Result<Result<Found, IdentityTaken>, StoreError> {
     if !identity.machine.is_known() {
         return Ok(Ok(Found::default()));
     }
     let claim = store.get(&machine_key(identity.id))?;
-    let is_elsewhere = |claim: Claim| claim.machine.compare(&identity.machine) != Likeness::Same;
+    let is_elsewhere = |claim: Claim| claim.machine.compare(&identity.machine) != FingerprintMatch::Same;
     let is_elsewhere = claim.as_ref().and_then(read).is_some_and(is_elsewhere);
     let suspects = || -> Result<Vec<Lease>, StoreError> {
         let is_suspect = |lease: &Lease| is_elsewhere || lease.name != identity.name.as_str();
@@ -93,19 +95,19 @@ fn find_copies(identity: &Identity, store: &dyn Store) -> Result<Result<Found, I
     info!(
         "an agent with this node's id was alive recently; checking whether that agent is still running, which takes up to 17 s"
     );
-    // A living agent renews its lease. The lease of a killed agent, which may have been this node's, expires.
+    // Wait for the lease to expire. It does so if it belongs to a killed agent, such as this node's previous one.
     let ends = copies.iter().filter_map(|lease| lease.expires_in).max().unwrap_or_default();
     let until = Instant::now() + ends + ROUNDING;
     while !suspects()?.is_empty() {
         if Instant::now() > until {
             return Ok(Err(IdentityTaken { id: identity.id }));
         }
-        sleep(LOOK);
+        sleep(POLL_INTERVAL);
     }
     Ok(Ok(Found { claim, has_own_name: false }))
 }
 
-/// Takes the names of copies away, which ends their agents at the next renewal. Returns whether one had this node's own name.
+/// Takes over the clones' leases, so that they exit at their next renewal. Returns true if one had this node's name.
 fn stop_copies(identity: &Identity, copies: &[Lease], store: &dyn Store) -> Result<bool, StoreError> {
     warn!(
         "a clone of this node was started while this agent was stopped; the clone must register as a new node"
@@ -115,7 +117,7 @@ fn stop_copies(identity: &Identity, copies: &[Lease], store: &dyn Store) -> Resu
     }
     let has_own_name = copies.iter().any(|copy| copy.name == identity.name.as_str());
     if has_own_name {
-        // The copy must notice before this agent holds the name by the same id.
+        // Wait for the clone to notice: once this agent holds the name under the same ID, its renewals succeed again.
         sleep(LEASE / 3 + ROUNDING);
     }
     Ok(has_own_name)
@@ -130,7 +132,7 @@ fn living_leases(id: NodeId, store: &dyn Store) -> Result<Vec<Lease>, StoreError
         .collect())
 }
 
-/// Notes in the store that the id is this machine's. Of two agents that start at once with the same id, one is refused.
+/// Records in the store that the node ID belongs to this machine. Of two agents that race for an ID, one is rejected.
 fn claim(
     identity: &Identity,
     before: Option<Entry>,
@@ -147,17 +149,17 @@ fn claim(
     let expect = before.map_or(Expect::Absent, |before| Expect::Revision(before.revision));
     let is_written = match store.put(&key, &encode(&ours), expect, Durability::Power) {
         Ok(_) => true,
-        // A write whose answer was lost is found here.
+        // The conflict may come from this agent's own write, if the response to it was lost.
         Err(StoreError::Conflict { .. }) => store.get(&key)?.as_ref().and_then(read).as_ref() == Some(&ours),
         Err(error) => return Err(error),
     };
-    // The original may have started at the same moment, and had nothing to write.
+    // Also check the leases: an original that started at the same moment writes nothing, so it causes no conflict.
     let others = living_leases(*id, store)?;
     let is_alone = !others.iter().any(|lease| lease.name != name.as_str());
     if is_written && (is_alone || identity.is_original) {
         return Ok(Ok(()));
     }
-    // Two agents with one name share the lease: then it is the other's.
+    // Release the lease only if the other agent has a different name. Two agents with the same name share one lease.
     if !is_alone {
         store.release_lease(name.as_str(), &id.to_string())?;
     }
@@ -168,7 +170,7 @@ fn read(entry: &Entry) -> Option<Claim> {
     serde_json::from_slice(&entry.value).ok()
 }
 
-/// Removes the barriers of an earlier agent: nobody waits for them.
+/// Deletes the `apply --wait` requests that this node's previous agent left in the store. No client awaits them.
 fn forget_barriers(id: NodeId, store: &dyn Store) -> Result<(), StoreError> {
     for prefix in [WAITS, ANSWERS, PRIVATE_ANSWERS] {
         for entry in store.list(&format!("{prefix}{id}-"))?.entries {
@@ -178,16 +180,17 @@ fn forget_barriers(id: NodeId, store: &dyn Store) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Blocks of the nodes that had this name before become this node's; their entries go. One that lives has another name by now.
+/// Takes over the blocks of previous nodes with this node's name, and deletes their other entries. Live nodes are
+/// skipped, because they have been renamed.
 fn inherit(identity: &Identity, store: &dyn Store) -> anyhow::Result<()> {
-    let Members(living) = living(&store.leases()?);
+    let Members(living) = live_members(&store.leases()?);
     for entry in store.list(NODES)?.entries {
         let Ok(node) = serde_json::from_slice::<Node>(&entry.value) else { continue };
         if node.name != identity.name || node.id == identity.id || living.contains(&node.id) {
             continue;
         }
         info!("taking over from node {} of the same name", node.id);
-        // Its pods are gone, or this node publishes them.
+        // The previous node's pods no longer exist, or this node publishes them under its own ID.
         tartan_store::forget_endpoints(store, node.id)?;
         let mine = Owner::text(identity.id);
         for entry in tartan_store::blocks_of(store, node.id)? {
@@ -210,7 +213,7 @@ mod tests {
     use super::*;
 
     const ID: NodeId = NodeId::from_bytes([1; 16]);
-    /// The term of a lease that is renewed all the time.
+    /// A short lease duration for simulated agents, which renew continuously.
     const SHORT: Duration = Duration::from_secs(2);
 
     fn identity(name: &str, system: &str) -> Identity {
@@ -223,7 +226,7 @@ mod tests {
         Sqlite::open(&folder.path().join("s.db")).unwrap()
     }
 
-    /// Renews a short lease until it is lost or the flag is set; returns whether it was lost.
+    /// Spawns a thread that renews a short lease until `stop` is set. The thread returns true if it loses the lease.
     fn living_agent(store: Sqlite, name: &'static str, stop: &Arc<AtomicBool>) -> JoinHandle<bool> {
         store.take_lease(name, &ID.to_string(), SHORT, true).unwrap();
         let stop = Arc::clone(stop);
@@ -243,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_refused_while_the_original_lives() {
+    fn a_clone_is_rejected_while_the_original_runs() {
         let folder = tempfile::tempdir().unwrap();
         let ours = store(&folder);
         register(&identity("n1", "a"), &ours, false).unwrap();
@@ -252,19 +255,19 @@ mod tests {
         assert!(is_taken(register(&identity("n2", "b"), &ours, false)));
         stop.store(true, Ordering::Relaxed);
         assert!(!original.join().unwrap(), "the original keeps its name");
-        // Its agent is dead, and the machine got another system: its lease expires, and the id stays.
+        // The agent is down and the machine's OS was reinstalled. The old lease expires, and the node keeps its ID.
         register(&identity("n1", "b"), &ours, false).unwrap();
     }
 
     #[test]
-    fn a_restart_does_not_wait_and_an_original_ends_its_copy() {
+    fn a_restart_does_not_wait_and_the_original_stops_its_clone() {
         let folder = tempfile::tempdir().unwrap();
         let ours = store(&folder);
         register(&identity("n1", "a"), &ours, false).unwrap();
         let begin = Instant::now();
         register(&identity("n1", "a"), &ours, false).unwrap();
         assert!(begin.elapsed() < LEASE / 3, "the agent was killed and started again");
-        // A copy was started while the agent was stopped, and has claimed the id.
+        // A clone was started while the original's agent was stopped, and has claimed the ID.
         ours.release_lease("n1", &ID.to_string()).unwrap();
         register(&identity("n2", "b"), &ours, false).unwrap();
         let stop = Arc::new(AtomicBool::new(false));
@@ -274,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_copies_that_start_at_once_one_is_refused() {
+    fn one_of_two_clones_that_start_at_once_is_rejected() {
         let folder = tempfile::tempdir().unwrap();
         let store = store(&folder);
         let copies = [identity("n2", "b"), identity("n3", "c")];
@@ -285,6 +288,6 @@ mod tests {
         store.take_lease("n3", &ID.to_string(), LEASE, false).unwrap();
         assert!(claim(&copies[1], second.claim, &store).unwrap().is_err());
         let held: Vec<String> = store.leases().unwrap().into_iter().map(|lease| lease.name).collect();
-        assert_eq!(held, ["n2"], "the name of the other is free for its new id");
+        assert_eq!(held, ["n2"], "the rejected clone has released its name");
     }
 }

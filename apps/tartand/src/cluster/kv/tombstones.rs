@@ -1,21 +1,20 @@
-//! Tombstones: the note beside an object's key that somebody deleted it.
+//! Tombstones: store entries that record the deletion of an object.
 //!
-//! Agents keep what a wiped store has lost, and put its networks back (see [`super::recovery`]). A tombstone stops an agent that
-//! comes late from bringing back what was deleted meanwhile.
+//! If the store is wiped, agents keep its objects in memory and restore the networks (see [`super::recovery`]). A
+//! tombstone stops an agent that reconnects late from restoring an object that was deleted in the meantime.
 
 use tartan_objects::object::{ObjectKey, ObjectKind};
 use tartan_store::{DELETED, Durability, Entry, EntryKey, Expect, Store, StoreError};
 use tracing::warn;
 
-/// How many deletions of networks are remembered; after more, a late agent may put an old network back.
+/// Maximum number of tombstones for networks. Beyond it, an agent that reconnects late may restore a deleted network.
 const MAX_NETWORKS: usize = 64;
-/// How many of other objects; after more, an agent that was away may still know an old one until it is restarted.
+/// Maximum number of tombstones for other objects. Once one is dropped, an agent that was disconnected may keep that
+/// object until it restarts.
 const MAX_OTHERS: usize = 512;
 
-/// Deletes an object; returns false if there is none, neither in the store nor, as `is_remembered` tells, in memory.
-///
-/// # Errors
-/// [`StoreError::Unavailable`].
+/// Deletes an object and writes its tombstone. Returns false if the object is neither in the store nor, according to
+/// `is_remembered`, in the agent's memory.
 pub(super) fn delete_object(
     store: &dyn Store,
     object: &ObjectKey,
@@ -26,17 +25,17 @@ pub(super) fn delete_object(
     if !in_store && !is_remembered() {
         return Ok(false);
     }
-    // First: whoever sees that the object is gone finds its tombstone.
+    // Write the tombstone first, so that any agent that sees the deletion also finds the tombstone.
     store.put(&EntryKey::Deleted(object.clone()).to_string(), b"null", Expect::Any, Durability::Crash)?;
     let gone = store.delete(&key, Expect::Any)?.is_some() || !in_store;
-    // Too many tombstones are no reason to call the deletion a failure; the next one tries again.
-    if let Err(error) = forget_old(store) {
+    // A failure to prune tombstones does not fail the deletion. The next deletion prunes again.
+    if let Err(error) = prune_tombstones(store) {
         warn!("cannot remove old deletion records: {error}");
     }
     Ok(gone)
 }
 
-fn forget_old(store: &dyn Store) -> Result<(), StoreError> {
+fn prune_tombstones(store: &dyn Store) -> Result<(), StoreError> {
     let mut entries = store.list(DELETED)?.entries;
     entries.sort_by_key(|entry| std::cmp::Reverse(entry.revision));
     let is_network = |entry: &Entry| {
@@ -75,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_deletions_are_remembered_and_no_others() {
+    fn only_the_latest_tombstones_are_kept() {
         let folder = tempfile::tempdir().unwrap();
         let store = Sqlite::open(&folder.path().join("s.db")).unwrap();
         assert!(!delete_object(&store, &network(0), || false).unwrap());
@@ -83,7 +82,7 @@ mod tests {
             store.list(DELETED).unwrap().entries.is_empty(),
             "an object that was not there has no tombstone"
         );
-        // Policies that come and go do not push out the tombstones of networks.
+        // Policy tombstones have their own limit, so they do not displace network tombstones.
         let policy = ObjectKey::parse("policy/shop/web").unwrap();
         for number in 0..MAX_NETWORKS + 3 {
             put(&store, &network(number));
@@ -98,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_that_only_memory_has_is_deleted_by_its_tombstone() {
+    fn deleting_an_object_known_only_from_memory_writes_a_tombstone() {
         let folder = tempfile::tempdir().unwrap();
         let store = Sqlite::open(&folder.path().join("s.db")).unwrap();
         let policy = ObjectKey::parse("policy/shop/web").unwrap();

@@ -1,4 +1,4 @@
-//! The thread that follows the store and reports its changes.
+//! The watcher thread: watches the store and reports its changes to the agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -18,27 +18,27 @@ use crate::cluster::entry::update;
 use crate::cluster::kv::barrier::{WAITS, barrier};
 use crate::cluster::kv::recovery::StoreRecovery;
 use crate::cluster::kv::writer::Write;
-use crate::cluster::kv::{PAUSE, living};
+use crate::cluster::kv::{RETRY_DELAY, live_members};
 use crate::cluster::{ClusterEvent, EventSink};
 
-/// A wake-up is lost when its writer is killed between its commit and the call; what it wrote is seen by then.
-const LOOK_MS: u16 = 30_000;
+/// Maximum time between checks for changes, in milliseconds. Polling is needed because a wake-up is lost if a writer is
+/// killed between committing and notifying.
+const POLL_INTERVAL_MS: u16 = 30_000;
 
-/// Breaks once the agent has ended.
+/// `Break` if the agent has exited, so that the thread must stop.
 type Flow = ControlFlow<()>;
 
-/// What follows the store.
 pub(super) struct Watcher {
     store: Arc<dyn Store>,
     events: EventSink,
-    /// Signals that the node's name is held; before, nothing is reported, as the node may be another's.
+    /// Signals that this node has registered its name. Nothing is reported earlier, because another machine may be
+    /// using the same name or ID.
     registered: Receiver<()>,
-    /// The way to the thread that writes.
     writes: Sender<Write>,
     recovery: StoreRecovery,
-    /// Objects that cannot be read, by key: a newer release's, or spoilt.
+    /// The error for each object that cannot be parsed because it is corrupt or from a newer release, by key.
     unreadable: BTreeMap<String, String>,
-    /// Why the store does not answer, if it does not.
+    /// The last logged error, while the store is unreachable.
     failure: Option<String>,
 }
 
@@ -73,20 +73,20 @@ impl Watcher {
         if self.events.put(event) { Flow::Continue(()) } else { Flow::Break(()) }
     }
 
-    /// Reports why there is no store, and waits a moment.
+    /// Reports that the store is unavailable, and sleeps until the next attempt.
     fn wait_for_store(&mut self, error: &StoreError) -> Flow {
         let error = describe(error);
-        // An outage may be long: each new reason is logged once.
+        // Log each new error only once, because an outage may be long.
         if self.failure.as_ref() != Some(&error) {
             warn!("the store: {error}");
             self.failure = Some(error.clone());
         }
         self.report(ClusterEvent::Unavailable(error))?;
-        thread::sleep(PAUSE);
+        thread::sleep(RETRY_DELAY);
         Flow::Continue(())
     }
 
-    /// Logs that the store answers again, if it did not. Returns whether that is so.
+    /// Logs the end of a store outage. Returns true if there was an outage.
     fn end_failure(&mut self) -> bool {
         let has_failed = self.failure.take().is_some();
         if has_failed {
@@ -95,8 +95,8 @@ impl Watcher {
         has_failed
     }
 
-    /// Lists everything, then reports every change; returns when the agent has ended. After an outage the watch goes on from
-    /// where it was: a cluster that lists anew after each outage would burden the store most when it has just come back.
+    /// Lists all entries, and then reports every change until the agent exits. After an outage the watch resumes at its
+    /// last revision, because a full listing by every node would overload a store that has just recovered.
     fn follow(&mut self) -> Result<(), StoreError> {
         let listing = self.store.list("")?;
         let mut watch = self.store.watch("", listing.revision)?;
@@ -106,8 +106,8 @@ impl Watcher {
         loop {
             if self.failure.is_none() {
                 let mut fds = [PollFd::new(watch.as_fd(), PollFlags::POLLIN)];
-                // An interrupted wait looks once too often, which is harmless.
-                let _ = poll(&mut fds, PollTimeout::from(LOOK_MS));
+                // An interrupted poll only causes one extra check for changes.
+                let _ = poll(&mut fds, PollTimeout::from(POLL_INTERVAL_MS));
             }
             let flow = match watch.changes() {
                 Ok(changes) => self.report_changes(changes),
@@ -118,7 +118,7 @@ impl Watcher {
                 return Ok(());
             }
             let store = &self.store;
-            let living = || -> Option<BTreeSet<NodeId>> { Some(living(&store.leases().ok()?).0) };
+            let living = || -> Option<BTreeSet<NodeId>> { Some(live_members(&store.leases().ok()?).0) };
             if self.recovery.accept_store_state(Instant::now(), living) {
                 return Err(StoreError::Compacted);
             }
@@ -137,8 +137,8 @@ impl Watcher {
         }
         self.end_failure();
         self.report(ClusterEvent::Available)?;
-        self.report(ClusterEvent::Remembered(self.recovery.summary()))?;
-        // After the line above, which has the agent forget what it had sent.
+        self.report(ClusterEvent::LostEntries(self.recovery.summary()))?;
+        // Report each entry after `LostEntries`, which makes the agent forget the commands that it has sent.
         diff.lost.into_iter().try_for_each(|entry| self.report(ClusterEvent::Lost(entry)))?;
         self.report_sync_state()
     }
@@ -153,13 +153,14 @@ impl Watcher {
             self.report_sync_state()?;
         }
         if summary != self.recovery.summary() {
-            self.report(ClusterEvent::Remembered(self.recovery.summary()))?;
+            self.report(ClusterEvent::LostEntries(self.recovery.summary()))?;
         }
         Flow::Continue(())
     }
 
-    /// An agent that cannot read a network does not know all that is wanted, and must not remove what may belong to it; one
-    /// that cannot read a policy does not know all that is denied, and must not begin to let anything in.
+    /// Reports the objects that cannot be parsed, and `Synced` only if there are none. With an unreadable network, the
+    /// agent must not remove kernel state that may belong to it. With an unreadable policy, it must not allow new
+    /// traffic.
     fn report_sync_state(&self) -> Flow {
         self.report(ClusterEvent::Unreadable(self.unreadable.values().cloned().collect()))?;
         if self.unreadable.is_empty() { self.report(ClusterEvent::Synced) } else { Flow::Continue(()) }
@@ -171,7 +172,7 @@ impl Watcher {
         {
             return self.report(ClusterEvent::Barrier(barrier(name, &entry.value)));
         }
-        let consequences = self.recovery.consequences(change);
+        let consequences = self.recovery.implied_deletions(change);
         self.report_update(change)?;
         consequences.iter().try_for_each(|change| self.report_update(change))
     }
@@ -191,7 +192,7 @@ impl Watcher {
             Ok(Some(update)) => self.report(ClusterEvent::Update(update)),
             Ok(None) => Flow::Continue(()),
             Err(error) => {
-                // A spoilt entry takes nothing away: its previous state stays known.
+                // The agent keeps the previous value of an entry that cannot be parsed.
                 warn!("{error}");
                 if is_object {
                     self.unreadable.insert(key.clone(), error.to_string());
@@ -216,7 +217,7 @@ mod tests {
 
     const ME: NodeId = NodeId::from_bytes([1; 16]);
 
-    /// A store whose watches fail for a while.
+    /// A store that counts listings, and whose watches fail while `fails` is set.
     struct Flaky {
         store: Sqlite,
         lists: AtomicUsize,
@@ -298,20 +299,20 @@ mod tests {
         }
     }
 
-    /// Waits for an event that fits.
+    /// Waits for an event that satisfies the predicate.
     #[track_caller]
-    fn until(events: &Receiver<ClusterEvent>, fits: impl Fn(&ClusterEvent) -> bool) {
+    fn until(events: &Receiver<ClusterEvent>, predicate: impl Fn(&ClusterEvent) -> bool) {
         let deadline = Instant::now() + Duration::from_secs(10);
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            if fits(&events.recv_timeout(left).unwrap()) {
+            if predicate(&events.recv_timeout(left).unwrap()) {
                 return;
             }
         }
     }
 
     #[test]
-    fn after_an_outage_the_watch_goes_on_and_nothing_is_listed_again() {
+    fn watch_resumes_after_an_outage_without_listing_again() {
         let folder = tempfile::tempdir().unwrap();
         let store = Arc::new(Flaky {
             store: Sqlite::open(&folder.path().join("s.db")).unwrap(),

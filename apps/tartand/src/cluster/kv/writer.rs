@@ -1,4 +1,4 @@
-//! The thread that carries out the agent's commands in order, and renews the lease on the node's name.
+//! The writer thread: executes the agent's commands in order, and renews the lease on the node's name.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::time::Instant;
 
-use tartan_api::verb::LeftBlock;
+use tartan_api::verb::ReleasedBlock;
 use tartan_decide::{Claim, Update};
 use tartan_model::{Cidr, NetworkName};
 use tartan_store::{
@@ -19,46 +19,44 @@ use crate::cluster::entry::{encode, update};
 use crate::cluster::kv::recovery::Restore;
 use crate::cluster::kv::refused::RefusedWrites;
 use crate::cluster::kv::registration::register;
-use crate::cluster::kv::{LEASE, NameHeld, PAUSE};
+use crate::cluster::kv::{LEASE, NameHeld, RETRY_DELAY};
 use crate::cluster::{
     BarrierAck, BarrierId, ClusterCommand, ClusterEvent, EventSink, IdentityTaken, LeaveDecision,
 };
 use crate::node::Identity;
 
-/// What fails while the store is away, as the log says it.
+/// Log messages for the operations that fail while the store is unreachable.
 const REGISTERING: &str = "cannot register this node yet";
 const WRITING: &str = "cannot write to the store, trying again";
 const RENEWING: &str = "cannot renew the lease on the node's name";
 
-/// Something to write to the store.
 #[derive(Debug)]
 pub(super) enum Write {
-    /// A command of the agent.
+    /// A command from the agent's event loop.
     Command(ClusterCommand),
-    /// Write again what the store has lost.
+    /// Restores entries that the store has lost.
     Restore(Vec<Restore>),
-    /// Write nothing more.
+    /// Stops the thread, discarding queued writes.
     Stop,
 }
 
-/// The thread.
 pub(super) struct Writer {
     identity: Identity,
-    /// The node's id, as its lease names it.
+    /// The node's ID as a string, which identifies the holder of its lease.
     holder: String,
     store: Arc<dyn Store>,
     events: EventSink,
-    /// The name is not held yet; whether it is to be taken from a living holder.
+    /// `Some(force)` until the name is registered. If `force` is true, the name is taken even from a live node.
     to_register: Option<bool>,
-    /// Tells the watcher that it is held.
-    tell_registered: Option<Sender<()>>,
-    /// What the store did not take yet.
+    /// Notifies the watcher thread once the name is registered.
+    notify_registered: Option<Sender<()>>,
+    /// The writes that have not succeeded yet, in order.
     queue: VecDeque<Write>,
     refused: RefusedWrites,
     renew_at: Instant,
-    /// What fails now, each with the reason that was logged.
+    /// The operations that are currently failing, each with its last logged error.
     failures: RefCell<BTreeMap<&'static str, String>>,
-    /// This node is not in the store any more.
+    /// True once this node has been removed from the store.
     has_left: bool,
 }
 
@@ -67,7 +65,7 @@ impl Writer {
         identity: Identity,
         store: Arc<dyn Store>,
         events: EventSink,
-        tell_registered: Sender<()>,
+        notify_registered: Sender<()>,
     ) -> Writer {
         Writer {
             holder: identity.id.to_string(),
@@ -75,7 +73,7 @@ impl Writer {
             store,
             events,
             to_register: None,
-            tell_registered: Some(tell_registered),
+            notify_registered: Some(notify_registered),
             queue: VecDeque::new(),
             refused: RefusedWrites::default(),
             renew_at: Instant::now(),
@@ -84,23 +82,23 @@ impl Writer {
         }
     }
 
-    /// The name is held: from now on it is renewed, and the store is followed.
+    /// Records that the name is registered, which starts the lease renewals and the watcher.
     pub(super) fn registered(&mut self) {
         self.to_register = None;
         self.renew_at = Instant::now() + LEASE / 3;
-        // Nobody receives it only if the agent has ended.
-        let _ = self.tell_registered.take().map(|tell| tell.send(()));
+        // Sending fails only if the agent has exited.
+        let _ = self.notify_registered.take().map(|sender| sender.send(()));
     }
 
-    /// The store could not be reached: the name is taken later.
+    /// Makes the thread retry the registration, because the store was unreachable at startup.
     pub(super) fn register_later(&mut self, force: bool) {
         self.to_register = Some(force);
     }
 
     pub(super) fn run(mut self, writes: &Receiver<Write>) {
         loop {
-            let pause = if self.queue.is_empty() { LEASE } else { PAUSE };
-            // A node that has left has nothing to renew.
+            let pause = if self.queue.is_empty() { LEASE } else { RETRY_DELAY };
+            // A node that has left the cluster has no lease to renew.
             let due =
                 if self.has_left { LEASE } else { self.renew_at.saturating_duration_since(Instant::now()) };
             match writes.recv_timeout(due.min(pause)) {
@@ -114,16 +112,16 @@ impl Writer {
             }
             if let Some(force) = self.to_register {
                 self.refuse_leave();
-                self.register_in_time(force);
+                self.register_if_due(force);
             } else {
-                self.renew_in_time();
+                self.renew_if_due();
                 self.queue.extend(self.refused.take_due(Instant::now()));
                 self.write_queue();
             }
         }
     }
 
-    /// Logs why something fails, unless it failed for the same reason before: an outage may be long.
+    /// Logs a failure only if its reason has changed, so that a long outage does not flood the log.
     fn log_failure(&self, what: &'static str, reason: &str) {
         let before = self.failures.borrow_mut().insert(what, reason.to_owned());
         if before.as_deref() != Some(reason) {
@@ -131,22 +129,22 @@ impl Writer {
         }
     }
 
-    /// Notes that something succeeded. Its next failure is logged.
+    /// Records that an operation succeeded, so that its next failure is logged.
     fn end_failure(&self, what: &'static str) {
         self.failures.borrow_mut().remove(what);
     }
 
     fn report(&self, event: ClusterEvent) {
-        // If the agent has ended, this thread is told next.
+        // The result can be ignored: if the agent has exited, this thread is about to be stopped.
         self.events.put(event);
     }
 
-    /// Tries again to take the name.
-    fn register_in_time(&mut self, force: bool) {
+    /// Retries registering the node's name, if a retry is due.
+    fn register_if_due(&mut self, force: bool) {
         if Instant::now() < self.renew_at {
             return;
         }
-        self.renew_at = Instant::now() + PAUSE;
+        self.renew_at = Instant::now() + RETRY_DELAY;
         let error = match register(&self.identity, self.store.as_ref(), force) {
             Ok(()) => {
                 info!("connected to the store and registered the node's name");
@@ -156,23 +154,23 @@ impl Writer {
         };
         let text = format!("{error:#}");
         self.log_failure(REGISTERING, &text);
-        // Started again, the agent can ask the store and become a new node.
+        // `NameLost` makes the agent exit. After a restart it can check the store and register as a new node.
         let is_held = error.is::<NameHeld>() || error.is::<IdentityTaken>();
         self.report(if is_held { ClusterEvent::NameLost(text) } else { ClusterEvent::Unavailable(text) });
     }
 
-    /// The name comes before any write: a store that is slow for each must not cost it.
-    fn renew_in_time(&mut self) {
+    /// Renews the lease if that is due. This also runs between writes, so that slow writes do not let the lease expire.
+    fn renew_if_due(&mut self) {
         if Instant::now() >= self.renew_at {
             self.renew();
             self.renew_at = Instant::now() + LEASE / 3;
         }
     }
 
-    /// A later value of the same thing replaces one that waits.
+    /// Queues a write, and drops queued writes that it supersedes.
     fn enqueue(&mut self, write: Write) {
         if matches!(write, Write::Command(ClusterCommand::Leave(_))) {
-            // What else waits is kept: if leaving fails, the agent relies on it.
+            // Leaving goes first. The other writes stay queued, because the agent relies on them if leaving fails.
             self.queue.push_front(write);
             return;
         }
@@ -181,7 +179,7 @@ impl Writer {
         self.queue.push_back(write);
     }
 
-    /// Writes what waits, in its order, as far as the store takes it.
+    /// Executes the queued writes in order, until the queue is empty or the store is unavailable.
     fn write_queue(&mut self) {
         while let Some(write) = self.queue.front() {
             if let Write::Command(ClusterCommand::Leave(decision)) = write {
@@ -210,7 +208,7 @@ impl Writer {
                 }
             }
             self.queue.pop_front();
-            self.renew_in_time();
+            self.renew_if_due();
         }
         if let Some(notes) = self.refused.changed_notes() {
             notes.iter().for_each(|note| warn!("{}", note.message));
@@ -218,10 +216,10 @@ impl Writer {
         }
     }
 
-    /// Takes the first write out of the way of the others.
+    /// Moves the refused write at the head of the queue aside, so that it does not block the following writes.
     fn set_aside(&mut self, error: &StoreError) {
         match self.queue.pop_front() {
-            // Only some of them may be refused: each is tried by itself.
+            // The store may refuse only some entries of the batch, so retry each one separately.
             Some(Write::Restore(entries)) if entries.len() > 1 => {
                 for entry in entries.into_iter().rev() {
                     self.queue.push_front(Write::Restore(vec![entry]));
@@ -230,7 +228,7 @@ impl Writer {
             Some(write) => self.refused.add(write, describe(error)),
             None => {}
         }
-        self.renew_in_time();
+        self.renew_if_due();
     }
 
     fn write(&self, write: &Write) -> Result<(), StoreError> {
@@ -251,7 +249,7 @@ impl Writer {
                 self.store.delete_as(self.holder(), &key, Expect::Any).map(drop)
             }
             ClusterCommand::Acknowledge(barrier, ack) => self.acknowledge(barrier, ack),
-            // Nodes of a store have no loans.
+            // `write_queue` handles `Leave`. Only a mesh lends addresses between nodes.
             ClusterCommand::Leave(_) | ClusterCommand::Borrow(_) | ClusterCommand::Lend(..) => Ok(()),
         }
     }
@@ -265,13 +263,14 @@ impl Writer {
         self.store.put(&key, &encode(ack), Expect::Any, Durability::Crash).map(drop)
     }
 
-    /// Until it could reach the store, this node is not known to have anything there; whoever asked is not kept waiting.
+    /// Fails the queued leave requests while the node is unregistered, so that the user is not kept waiting. The node
+    /// is not known to have any store entries yet.
     fn refuse_leave(&mut self) {
         let is_leave = |write: &Write| matches!(write, Write::Command(ClusterCommand::Leave(_)));
         let (asked, queue) =
             std::mem::take(&mut self.queue).into_iter().partition::<VecDeque<_>, _>(is_leave);
         self.queue = queue;
-        // One that the agent gave up waiting for is not answered.
+        // A request that the agent has stopped waiting for gets no answer.
         let decides =
             |write: &Write| matches!(write, Write::Command(ClusterCommand::Leave(it)) if it.decide());
         if asked.iter().any(decides) {
@@ -280,7 +279,7 @@ impl Writer {
         }
     }
 
-    /// Tried once: whoever asked for it is told, and may ask again.
+    /// Removes this node from the store. There is only one attempt: a failure is reported to the user, who can retry.
     fn leave(&mut self, decision: &LeaveDecision) {
         if decision.is_decided() {
             return;
@@ -289,7 +288,7 @@ impl Writer {
         let outcome = withdraw(self.store.as_ref(), *id)
             .and_then(|freed| self.store.release_lease(name.as_str(), &id.to_string()).map(|()| freed));
         if !decision.decide() {
-            // The agent gave up waiting. It sees which of its entries are gone, and publishes them again.
+            // The agent stopped waiting, so the node stays. The agent notices its missing entries and republishes them.
             warn!(
                 "removing this node timed out at the store; the node stays in the cluster, and its entries are written again"
             );
@@ -300,7 +299,7 @@ impl Writer {
             self.has_left = true;
             self.queue.clear();
         }
-        let left = |BlockKey { network, block }| LeftBlock { network, block };
+        let left = |BlockKey { network, block }| ReleasedBlock { network, block };
         let outcome = outcome.map(|freed| freed.into_iter().map(left).collect());
         self.report(ClusterEvent::Left(outcome.map_err(|error| describe(&error))));
     }
@@ -320,7 +319,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Reports whose the block is, so that the next claim is for another.
+    /// Reports the current owner of a block after a lost claim, so that the agent claims a different block next.
     fn report_owner(&self, claim: &Claim, key: EntryKey) -> Result<(), StoreError> {
         let entry = self.store.get(&key.to_string())?;
         if let Ok(Some(update)) = update(key, entry.as_ref().map(|entry| entry.value.as_slice())) {
@@ -330,8 +329,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Gives a block back. What comes of it is reported from here, and not when the watch does: until then the block would be
-    /// this node's to give addresses from.
+    /// Releases a block. The result is reported here without waiting for the watch, because the agent would otherwise
+    /// keep assigning addresses from the block in the meantime.
     fn release(&self, network: &NetworkName, block: Cidr) -> Result<(), StoreError> {
         let key = EntryKey::block(network, block).to_string();
         let is_released = match self.store.get(&key)? {
@@ -339,7 +338,7 @@ impl Writer {
             Some(entry) if Owner::read(&entry.value) != Some(self.identity.id) => false,
             Some(entry) => match self.store.delete(&key, Expect::Revision(entry.revision)) {
                 Ok(_) => true,
-                // Another node was quicker; the watch reports which one.
+                // Another node changed the entry first. The watch reports the new owner.
                 Err(StoreError::Conflict { .. }) => false,
                 Err(error) => return Err(error),
             },
@@ -351,7 +350,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes an entry of this node, unless the store has it as it is: the same again would wake every node for nothing.
+    /// Writes one of this node's entries only if its value has changed, because each write wakes every node.
     fn publish(&self, key: &EntryKey, value: &[u8]) -> Result<(), StoreError> {
         let key = key.to_string();
         if self.store.get(&key)?.is_none_or(|entry| entry.value != value) {
@@ -360,7 +359,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes again what nobody else has written meanwhile.
+    /// Restores lost entries, except those that were written or deleted in the meantime.
     fn restore(&self, entries: &[Restore]) -> Result<(), StoreError> {
         self.renew();
         for Restore { key, value, expect, known } in entries {
@@ -375,7 +374,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Whether somebody deleted a network after the state that is known of it, in this store and not in an earlier one.
+    /// Returns true if the store has a tombstone for the object at `key` that is newer than the revision `known`.
     fn was_deleted(&self, key: &str, known: Revision) -> Result<bool, StoreError> {
         let Some(object) = EntryKey::parse(key).and_then(EntryKey::into_object) else { return Ok(false) };
         let tombstone = self.store.get(&EntryKey::Deleted(object).to_string())?;
@@ -405,7 +404,7 @@ impl Writer {
     }
 }
 
-/// Whether a write makes one that waits needless.
+/// Returns true if `write` supersedes the queued write `waiting`.
 pub(super) fn replaces(write: &Write, waiting: &Write) -> bool {
     use ClusterCommand::{PublishEndpoint, PublishNode, WithdrawEndpoint};
     let (Write::Command(write), Write::Command(waiting)) = (write, waiting) else { return false };
@@ -441,7 +440,7 @@ mod tests {
         Write::Command(ClusterCommand::Leave(decision.clone()))
     }
 
-    /// A writer with two things that wait, its store, and what it reports.
+    /// Returns a writer with two queued writes, its store, and the receiver of its events.
     fn writer(folder: &tempfile::TempDir) -> (Writer, Arc<dyn Store>, Receiver<ClusterEvent>) {
         let store: Arc<dyn Store> =
             Arc::new(tartan_store::Sqlite::open(&folder.path().join("s.db")).unwrap());
@@ -458,7 +457,7 @@ mod tests {
         (writer, store, events)
     }
 
-    fn left(events: &Receiver<ClusterEvent>) -> Vec<Result<Vec<LeftBlock>, String>> {
+    fn left(events: &Receiver<ClusterEvent>) -> Vec<Result<Vec<ReleasedBlock>, String>> {
         let left = events.try_iter().filter_map(|event| match event {
             ClusterEvent::Left(outcome) => Some(outcome),
             _ => None,
@@ -476,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_can_never_succeed_is_reported_and_holds_up_no_other() {
+    fn an_oversized_write_is_reported_and_does_not_block_others() {
         let folder = tempfile::tempdir().unwrap();
         let (mut writer, store, events) = writer(&folder);
         writer.queue.push_front(acknowledge("c", &"x".repeat(VALUE_MAX)));
@@ -487,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_known_until_the_store_is_back() {
+    fn a_write_failure_is_cleared_when_the_store_recovers() {
         let folder = tempfile::tempdir().unwrap();
         let (mut writer, _store, _events) = writer(&folder);
         let (file, away) = (folder.path().join("s.db"), folder.path().join("away.db"));
@@ -500,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_written_in_a_name_that_another_node_has() {
+    fn nothing_is_written_while_another_node_holds_the_name() {
         let folder = tempfile::tempdir().unwrap();
         let (mut writer, store, events) = writer(&folder);
         store.take_lease("n1", &NodeId::from_bytes([2; 16]).to_string(), LEASE, true).unwrap();
@@ -533,7 +532,7 @@ mod tests {
     }
 
     #[test]
-    fn leaving_that_the_agent_gave_up_does_not_begin() {
+    fn an_abandoned_leave_request_is_not_executed() {
         let folder = tempfile::tempdir().unwrap();
         let (mut writer, store, events) = writer(&folder);
         let decision = LeaveDecision::default();
@@ -545,11 +544,11 @@ mod tests {
     }
 
     #[test]
-    fn leaving_is_answered_while_the_store_was_never_reached() {
+    fn a_leave_request_fails_if_the_store_was_never_reached() {
         let folder = tempfile::tempdir().unwrap();
         let (mut writer, _store, events) = writer(&folder);
         writer.register_later(false);
-        // Not until long after this test.
+        // Postpone the next registration attempt until after the test has ended.
         writer.renew_at = Instant::now() + LEASE;
         let (writes, commands) = channel();
         let thread = thread::spawn(move || writer.run(&commands));

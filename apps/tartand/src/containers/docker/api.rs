@@ -1,4 +1,4 @@
-//! Docker's API (moby, `api/types`), as far as it tells of networks and of the containers on them.
+//! A client for the parts of Docker's API that describe networks and their containers (moby, `api/types`).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -7,27 +7,27 @@ use std::time::{Duration, Instant};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tartan_api::container::pod_named;
+use tartan_api::container::pod_name_for;
 use tartan_api::docker::{DRIVER, interface_name};
 use tartan_containers::{Engine, EngineError};
 use tartan_model::{Cidr, IfName, PodName};
 
-/// How long an answer may take.
-pub(super) const TIME: Duration = Duration::from_secs(5);
-/// `filters={"driver":["tartan"]}`
+/// Default timeout for a request to Docker.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The query, decoded, is `filters={"driver":["tartan"]}`.
 const NETWORKS: &str = "/networks?filters=%7B%22driver%22%3A%5B%22tartan%22%5D%7D";
-/// `filters={"driver":["bridge"]}`
+/// The query, decoded, is `filters={"driver":["bridge"]}`.
 const BRIDGES: &str = "/networks?filters=%7B%22driver%22%3A%5B%22bridge%22%5D%7D";
 const CONTAINERS: &str = "/containers/json?all=1";
 
-/// Docker's daemon.
+/// A client for the Docker daemon.
 #[derive(Debug, Clone)]
 pub(in crate::containers) struct Docker {
     pub(super) engine: Engine,
     pub(super) socket: PathBuf,
 }
 
-/// A network, with the endpoints on it. Containers that are being started are among them.
+/// A Docker network and its endpoints, including those of containers that are still starting.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Network {
@@ -39,8 +39,8 @@ pub(super) struct Network {
     pub(super) driver: String,
     #[serde(rename = "IPAM")]
     ipam: Ipam,
-    /// By the container's id, or by another key while there is none.
-    containers: Option<BTreeMap<String, Held>>,
+    /// The endpoints by container ID. Docker uses another key for an endpoint that has no container yet.
+    containers: Option<BTreeMap<String, NetworkEndpoint>>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -57,17 +57,17 @@ struct Subnet {
     subnet: String,
 }
 
-/// An endpoint that Docker holds.
+/// An endpoint in Docker's description of a network.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Held {
+pub(super) struct NetworkEndpoint {
     /// The container's name.
     pub(super) name: String,
     #[serde(rename = "EndpointID")]
     endpoint_id: String,
 }
 
-/// A container in the list of all.
+/// An entry in Docker's list of containers.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Container {
@@ -78,7 +78,7 @@ pub(super) struct Container {
     network_settings: Option<Settings>,
 }
 
-/// A container with its details. Docker does not tell them while it starts the container.
+/// The details of a container. Docker does not return them while it is starting the container.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Inspection {
@@ -116,7 +116,7 @@ struct RestartPolicy {
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Settings {
-    /// By the networks' names.
+    /// The container's attachments, by network name.
     networks: Option<BTreeMap<String, Attachment>>,
 }
 
@@ -125,7 +125,7 @@ struct Settings {
 struct Attachment {
     #[serde(rename = "EndpointID", default)]
     endpoint_id: String,
-    /// Names that people gave, as the names of services in Compose.
+    /// Additional names that the user has set, such as service names in Compose.
     aliases: Option<Vec<String>>,
 }
 
@@ -134,12 +134,12 @@ impl Docker {
         Docker { engine: Engine::new(socket), socket: socket.into() }
     }
 
-    /// Our networks, each with its endpoints.
+    /// Returns the networks that use Tartan's driver, each with its endpoints.
     pub(super) fn networks(&self) -> Result<Vec<Network>, EngineError> {
         let mut networks = Vec::new();
-        for Network { id, .. } in self.list_networks(TIME)? {
-            match self.network(&id, TIME) {
-                // It was removed meanwhile, which Docker allows only while nothing is on it.
+        for Network { id, .. } in self.list_networks(REQUEST_TIMEOUT)? {
+            match self.network(&id, REQUEST_TIMEOUT) {
+                // The network was removed after it was listed. Docker allows that only if it has no endpoints.
                 Err(EngineError::Refused { status: 404, .. }) => {}
                 network => networks.push(network?),
             }
@@ -147,12 +147,13 @@ impl Docker {
         Ok(networks)
     }
 
-    /// Returns our networks without their endpoints. Docker answers this while it creates a network.
+    /// Returns the networks that use Tartan's driver, without their endpoints. Docker answers this request even while
+    /// it is creating a network.
     pub(super) fn list_networks(&self, time: Duration) -> Result<Vec<Network>, EngineError> {
         self.get(NETWORKS, time)
     }
 
-    /// The subnets of the bridge networks that were made with `--internal`.
+    /// Returns the subnets of the bridge networks that were created with `--internal`.
     pub(super) fn internal_subnets(&self) -> Result<Vec<Cidr>, EngineError> {
         #[derive(Deserialize)]
         struct Bridge {
@@ -161,35 +162,33 @@ impl Docker {
             #[serde(rename = "IPAM")]
             ipam: Ipam,
         }
-        let bridges: Vec<Bridge> = self.get(BRIDGES, TIME)?;
+        let bridges: Vec<Bridge> = self.get(BRIDGES, REQUEST_TIMEOUT)?;
         let internal = bridges.into_iter().filter(|bridge| bridge.is_internal);
         let subnets = internal.flat_map(|bridge| bridge.ipam.config.unwrap_or_default());
         Ok(subnets.filter_map(|it| it.subnet.parse().ok()).collect())
     }
 
-    /// A network by its name or id.
-    pub(super) fn network(&self, called: &str, time: Duration) -> Result<Network, EngineError> {
-        self.get(&format!("/networks/{called}"), time)
+    pub(super) fn network(&self, name_or_id: &str, time: Duration) -> Result<Network, EngineError> {
+        self.get(&format!("/networks/{name_or_id}"), time)
     }
 
-    /// All containers, also those that do not run.
+    /// Returns all containers, including stopped ones.
     pub(super) fn containers(&self) -> Result<Vec<Container>, EngineError> {
-        self.get(CONTAINERS, TIME)
+        self.get(CONTAINERS, REQUEST_TIMEOUT)
     }
 
-    /// The details of a container. Ask for none that is being started.
+    /// Returns the details of a container. Docker does not answer this request while the container is starting.
     pub(super) fn inspect(&self, id: &str) -> Result<Inspection, EngineError> {
-        self.get(&format!("/containers/{id}/json"), TIME)
+        self.get(&format!("/containers/{id}/json"), REQUEST_TIMEOUT)
     }
 
-    /// Makes a network.
     pub(super) fn create_network(&self, network: &Value) -> Result<(), EngineError> {
-        // dockerd asks the driver meanwhile, which may take its time.
-        self.engine.post("/networks/create", network, 6 * TIME).map(drop)
+        // Allow more time, because dockerd calls Tartan's driver during this request.
+        self.engine.post("/networks/create", network, 6 * REQUEST_TIMEOUT).map(drop)
     }
 
-    /// The container that an endpoint is made for. Both questions are answered while Docker starts it, as others are not; none is
-    /// while Docker starts itself.
+    /// Returns the container that an endpoint belongs to. Uses only requests that Docker answers while it is starting
+    /// that container. While dockerd itself is starting, it answers none.
     pub(super) fn container_of(
         &self,
         network: &str,
@@ -198,8 +197,8 @@ impl Docker {
     ) -> Result<Option<Container>, EngineError> {
         let until = Instant::now() + time;
         let network = self.network(network, time)?;
-        let is_it = |held: &&Held| held.endpoint_id == endpoint_id;
-        let Some(held) = network.held().map(|(_, held)| held).find(is_it) else { return Ok(None) };
+        let is_it = |held: &&NetworkEndpoint| held.endpoint_id == endpoint_id;
+        let Some(held) = network.endpoints().map(|(_, held)| held).find(is_it) else { return Ok(None) };
         let left = until.saturating_duration_since(Instant::now());
         let containers: Vec<Container> = self.get(CONTAINERS, left)?;
         Ok(containers.into_iter().find(|container| container.name() == held.name))
@@ -212,12 +211,12 @@ impl Docker {
 }
 
 impl Network {
-    /// The endpoints, by the ids of their containers as far as they have any.
-    pub(super) fn held(&self) -> impl Iterator<Item = (&str, &Held)> {
+    /// Returns the endpoints, each with its container's ID, or with a placeholder if it has no container yet.
+    pub(super) fn endpoints(&self) -> impl Iterator<Item = (&str, &NetworkEndpoint)> {
         self.containers.iter().flatten().map(|(container, held)| (container.as_str(), held))
     }
 
-    /// Whether both of its drivers are ours, and its subnets these pools.
+    /// Returns true if the network uses Tartan's network and IPAM drivers, and its subnets are exactly `pools`.
     pub(super) fn has_pools(&self, pools: &[Cidr]) -> bool {
         let subnets: Vec<Cidr> = self.ranges().collect();
         [&self.driver, &self.ipam.driver].into_iter().all(|driver| driver == DRIVER)
@@ -225,46 +224,46 @@ impl Network {
             && pools.iter().all(|pool| subnets.contains(pool))
     }
 
-    /// Returns its subnets.
+    /// Returns the network's subnets, parsed.
     pub(super) fn ranges(&self) -> impl Iterator<Item = Cidr> {
         self.subnets().filter_map(|subnet| subnet.parse().ok())
     }
 
-    /// Its subnets as Docker writes them.
+    /// Returns the network's subnets as Docker's strings.
     pub(super) fn subnets(&self) -> impl Iterator<Item = &str> {
         self.ipam.config.iter().flatten().map(|config| config.subnet.as_str())
     }
 }
 
-impl Held {
-    /// The name that the interface has on the node, and in its key.
+impl NetworkEndpoint {
+    /// Returns the name that the endpoint's interface has on the node, and in its attachment key.
     pub(super) fn interface(&self) -> Option<IfName> {
         interface_name(&self.endpoint_id)
     }
 }
 
 impl Container {
-    /// The name without the slash before it. Others of a container's names are its links to others.
+    /// Returns the container's name without the leading slash. Skips the names of legacy links, which have two slashes.
     pub(super) fn name(&self) -> &str {
         let mut names = self.names.iter().flatten().filter_map(|name| name.strip_prefix('/'));
         names.find(|name| !name.contains('/')).unwrap_or_default()
     }
 
-    /// The pod that it is for Tartan.
+    /// Returns the pod name that Tartan uses for this container.
     pub(super) fn pod(&self) -> Option<PodName> {
-        pod_named(self.name(), &self.id.parse().ok()?).ok()
+        pod_name_for(self.name(), &self.id.parse().ok()?).ok()
     }
 
     pub(super) fn is_running(&self) -> bool {
         ["running", "paused"].contains(&self.state.as_str())
     }
 
-    /// Whether it has ended, or was never started.
+    /// Returns true if the container has exited, or was never started.
     pub(super) fn is_stopped(&self) -> bool {
         ["exited", "created"].contains(&self.state.as_str())
     }
 
-    /// Whether it belongs to one of these networks, also while it does not run.
+    /// Returns true if the container is attached to one of `networks`, whether or not it is running.
     pub(super) fn is_on_any(&self, networks: &[Network]) -> bool {
         let names = self.network_settings.iter().flat_map(|settings| settings.networks.iter().flatten());
         names.map(|(name, _)| name).any(|name| networks.iter().any(|network| network.name == *name))
@@ -276,14 +275,14 @@ impl Inspection {
         self.config.labels.clone().unwrap_or_default()
     }
 
-    /// The names that it has on the network of an interface, beside its own.
+    /// Returns the container's aliases on the network that `interface` belongs to.
     pub(super) fn aliases(&self, interface: &IfName) -> impl Iterator<Item = &str> {
         let attachments = self.network_settings.networks.iter().flat_map(BTreeMap::values);
         let is_it = move |at: &&Attachment| interface_name(&at.endpoint_id).as_ref() == Some(interface);
         attachments.filter(is_it).flat_map(|at| at.aliases.iter().flatten()).map(String::as_str)
     }
 
-    /// Whether Docker was to start it by itself and could not.
+    /// Returns true if the container has a restart policy, and Docker failed to start it.
     pub(super) fn has_stayed_down(&self) -> bool {
         !["", "no"].contains(&self.host_config.restart_policy.name.as_str()) && !self.state.error.is_empty()
     }

@@ -1,4 +1,4 @@
-//! Checks whether the running Docker passes DNS queries to the node's name server. Docker's API does not report its DNS settings.
+//! Checks whether the running Docker uses the node's name server. Docker's API does not report its DNS settings.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use serde_json::Value;
 use tartan_api::container::NAME_SERVERS;
 use tartan_api::docker::{DAEMON_CONFIG, RESTART_MARKER};
 
-/// The files from which Docker's DNS setting follows.
+/// The files that determine Docker's DNS setting.
 pub(in crate::containers) struct DnsSetting {
     /// The root directory of the host.
     root: PathBuf,
@@ -21,7 +21,8 @@ impl DnsSetting {
         DnsSetting { root: root.into(), pid_file, restart_marker }
     }
 
-    /// Returns the step that makes Docker use the name server. Returns `None` if it does, or if that cannot be determined.
+    /// Returns what the user must do so that Docker uses the name server. Returns `None` if Docker already uses it, or
+    /// if that cannot be determined.
     pub(super) fn remedy(&self) -> Option<String> {
         let pid = fs::read_to_string(&self.pid_file).ok()?;
         let command = fs::read_to_string(self.root.join("proc").join(pid.trim()).join("cmdline")).ok()?;

@@ -1,5 +1,5 @@
-//! Docker's network and address driver. dockerd starts no container before it has its answers, so none takes longer than 12 s:
-//! an error at once is better than an answer that is late.
+//! The network and IPAM driver for Docker. dockerd cannot start a container until the driver answers, so every call is
+//! limited to 12 s: an early error is better than a late answer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tartan_api::cni::{Add, Added, AddedRoute};
-use tartan_api::container::{InterfaceOptions, NAME_SERVERS, network_command, pod_named, valid_labels};
+use tartan_api::container::{InterfaceOptions, NAME_SERVERS, network_command, pod_name_for, valid_labels};
 use tartan_api::docker::{
-    CONTENT_TYPE, CreateEndpoint, CreateNetwork, CreatedEndpoint, DRIVER, DeleteEndpoint, DeleteNetwork,
-    EndpointOptions, GivenAddress, GivenPool, Join, Joined, PortBinding, PortRange, ProgramConnectivity,
-    Refusal, RequestAddress, RequestPool, constant, interface_name,
+    AddressResponse, CONTENT_TYPE, CreateEndpoint, CreateNetwork, CreatedEndpoint, DRIVER, DeleteEndpoint,
+    DeleteNetwork, EndpointOptions, ErrorResponse, Join, JoinResponse, PoolResponse, PortBinding, PortRange,
+    ProgramConnectivity, RequestAddress, RequestPool, fixed_response, interface_name,
 };
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_decide::Reservation;
@@ -28,7 +28,7 @@ use tracing::{debug, info};
 
 use super::api::Docker;
 use super::records::NetworkRecord;
-use super::{Shared, left, network, ports};
+use super::{Shared, network, ports, time_left};
 use crate::event::Event;
 use crate::kernel::Needs;
 use crate::node::random;
@@ -36,25 +36,25 @@ use crate::pods::PodRequest;
 use crate::query::{RuntimeInterface, View};
 use crate::reply::{error_chain, failure, kernel_failure};
 
-/// How long a call may take in all.
-const PATIENCE: Duration = Duration::from_secs(12);
-/// How long Docker may take to say which container an endpoint is for: while it starts itself it says nothing.
-const IDENTIFICATION: Duration = Duration::from_secs(1);
-/// How long after its creation an endpoint is joined at the latest. dockerd does both in one go.
-const JOINED: Duration = Duration::from_secs(600);
-/// How long Docker may take to list its networks.
+/// Maximum total duration of one call from dockerd.
+const CALL_TIMEOUT: Duration = Duration::from_secs(12);
+/// Maximum time to wait for Docker to identify an endpoint's container. dockerd does not answer during its startup.
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which a created endpoint is remembered. dockerd normally joins an endpoint right after creating it.
+const ENDPOINT_LIFETIME: Duration = Duration::from_secs(600);
+/// Maximum time to wait for Docker's list of networks.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
-/// The options whose keys begin like this are dockerd's own.
-const DOCKERS: &str = "com.docker.";
+/// The key prefix of the options that dockerd adds itself.
+const DOCKER_OPTION_PREFIX: &str = "com.docker.";
 
-/// Answers dockerd.
+/// Handles dockerd's calls to the network and IPAM driver.
 pub(in crate::containers) struct Driver {
     /// The node's own network namespace.
     netns: OwnedFd,
-    /// None: Docker is not asked for names and labels.
+    /// The client for looking up container names and labels, or `None` if that is disabled.
     docker: Option<Docker>,
     shared: Arc<Shared>,
-    /// By their ids: only `CreateEndpoint` has the options, and only `Join` begins the interface.
+    /// The recent endpoints by ID. Only `CreateEndpoint` has the options, which `Join` needs to create the interface.
     endpoints: Mutex<BTreeMap<String, Endpoint>>,
 }
 
@@ -77,15 +77,15 @@ impl Handler for Driver {
 
     fn post(&self, path: &str, body: &[u8]) -> Reply {
         let method = path.trim_start_matches('/');
-        let answer = match constant(method) {
+        let answer = match fixed_response(method) {
             Some(answer) => answer,
-            None => match self.serve(method, body, Instant::now() + PATIENCE) {
+            None => match self.serve(method, body, Instant::now() + CALL_TIMEOUT) {
                 Some(Ok(answer)) => answer,
                 Some(Err(failure)) => {
                     info!("refused Docker's {method}: {failure}");
-                    json!(Refusal::new(method, failure.message))
+                    json!(ErrorResponse::new(method, failure.message))
                 }
-                // dockerd goes on without methods of later releases.
+                // dockerd treats 404 as "not implemented" and continues, so newer methods are harmless.
                 None => return Reply::text(404, "this release does not support this method\n"),
             },
         };
@@ -119,10 +119,11 @@ impl Driver {
         })
     }
 
-    /// The pool selects the ClusterNetwork. Without one dockerd would ask again and again until it likes the answer (moby,
-    /// `libnetwork/network.go`, `requestPoolHelper`).
+    /// Handles `RequestPool`. The subnet is required, because it selects the ClusterNetwork. Without a subnet, dockerd
+    /// would also repeat the call until it gets a pool that it accepts (moby, `libnetwork/network.go`,
+    /// `requestPoolHelper`).
     fn request_pool(&self, asked: &RequestPool, until: Instant) -> Result<Value, Failure> {
-        if let Some(key) = asked.options.keys().find(|key| !key.starts_with(DOCKERS)) {
+        if let Some(key) = asked.options.keys().find(|key| !key.starts_with(DOCKER_OPTION_PREFIX)) {
             return Err(invalid(format!("{DRIVER} does not support --ipam-opt {key}")));
         }
         if !asked.sub_pool.is_empty() {
@@ -135,10 +136,10 @@ impl Driver {
         }
         let pool: Cidr = asked.pool.parse().map_err(|error: AddressError| invalid(error.to_string()))?;
         self.ask(until, move |view| view.check_subnet(&pool))??;
-        Ok(json!(GivenPool::new(pool)))
+        Ok(json!(PoolResponse::new(pool)))
     }
 
-    /// The address rests for half a minute, in which the container's interface takes it.
+    /// Handles `RequestAddress`. The address is reserved for 30 s, until the container's interface claims it.
     fn request_address(&self, asked: &RequestAddress, until: Instant) -> Result<Value, Failure> {
         if asked.is_for_gateway() {
             return Err(invalid(
@@ -147,11 +148,11 @@ impl Driver {
         }
         let wanted = Reservation { pool: asked.pool, address: asked.address };
         let make = |reply| Event::Pod(PodRequest::Reserve { wanted, reply });
-        let address = self.shared.inbox.request(left(until), make)?;
-        Ok(json!(GivenAddress { address }))
+        let address = self.shared.inbox.request(time_left(until), make)?;
+        Ok(json!(AddressResponse { address }))
     }
 
-    /// Checks the network and records its options. Everything else is in the address pools.
+    /// Handles `CreateNetwork`: validates the network and records its options. Its subnets determine everything else.
     fn create_network(&self, asked: &CreateNetwork, until: Instant) -> Result<Value, Failure> {
         if let Some(key) = asked.options.driver.keys().next() {
             return Err(invalid(format!("{DRIVER} does not support -o {key}")));
@@ -180,13 +181,14 @@ impl Driver {
         self.record(&asked.network_id, Some(record))
     }
 
-    /// Refuses a second Docker network of one ClusterNetwork: the two would look isolated without being so. The network `tartan`
-    /// is exempt, so that it comes back on a host where an earlier release accepted a second one.
+    /// Rejects a second Docker network for the same ClusterNetwork, because the two would look isolated but would not
+    /// be. The network `tartan` is exempt, so that it can be recreated on a host where an earlier release accepted a
+    /// second network.
     fn check_unused(&self, wanted: &NetworkName, until: Instant) -> Result<(), Failure> {
         let docker = self.docker.as_ref().filter(|_| !self.shared.is_making_network.load(Ordering::Relaxed));
         let Some(docker) = docker else { return Ok(()) };
         let pools = self.ask(until, |view| view.pools())?;
-        let networks = docker.list_networks(LIST_TIMEOUT.min(left(until))).map_err(|error| {
+        let networks = docker.list_networks(LIST_TIMEOUT.min(time_left(until))).map_err(|error| {
             let message =
                 format!("cannot check that no other network has this subnet: {}", error_chain(&error));
             failure(FailureCode::TryAgain, message)
@@ -195,7 +197,7 @@ impl Driver {
             Some(other) => Err(invalid(format!(
                 "the network {} already uses the ClusterNetwork {wanted}, so the two would not be isolated; {}",
                 other.name,
-                network::SEPARATE
+                network::ISOLATION_ADVICE
             ))),
             None => Ok(()),
         }
@@ -213,7 +215,8 @@ impl Driver {
         let CreateEndpoint { network_id, endpoint_id, interface, options } = asked;
         let ips = [interface.address, interface.address_ipv6].into_iter().flatten();
         let has_ports = !port_ranges(&options)?.is_empty();
-        let options = InterfaceOptions::parse(options.texts(), self.shared.records.get(&network_id).internal);
+        let options =
+            InterfaceOptions::parse(options.string_options(), self.shared.records.get(&network_id).internal);
         let options = options.map_err(|error| invalid(error.to_string()))?;
         if let Some(mac) = interface.mac_address.filter(|mac| !mac.is_unicast()) {
             return Err(invalid(format!(
@@ -223,12 +226,13 @@ impl Driver {
         let mac = interface.mac_address.map_or_else(random_mac, Ok)?;
         let (created, ips) = (Instant::now(), ips.map(|ip| ip.address()).collect());
         let mut endpoints = self.endpoints();
-        endpoints.retain(|_, endpoint| endpoint.created.elapsed() < JOINED);
+        endpoints.retain(|_, endpoint| endpoint.created.elapsed() < ENDPOINT_LIFETIME);
         endpoints.insert(endpoint_id, Endpoint { created, ips, mac, options, has_ports, is_joined: false });
         Ok(json!(CreatedEndpoint::new(interface.mac_address.is_none().then_some(mac))))
     }
 
-    /// Makes the interface in the node's own network namespace: dockerd moves it into the container's, which it makes later.
+    /// Handles `Join`: creates the interface in the node's network namespace. dockerd creates the container's namespace
+    /// later, and moves the interface there.
     fn join(&self, asked: &Join, until: Instant) -> Result<Value, Failure> {
         self.shared.has_joined.store(true, Ordering::Relaxed);
         let endpoint = self.endpoints().get_mut(&asked.endpoint_id).and_then(|endpoint| {
@@ -243,10 +247,10 @@ impl Driver {
         let key = AttachmentKey { container, interface: interface.clone() };
         let identity = self.identify(asked);
         let awaits_labels = identity.is_none() && self.docker.is_some();
-        let made_up = || pod_named("", &key.container).map(|pod| (pod, BTreeMap::new()));
+        let placeholder = || pod_name_for("", &key.container).map(|pod| (pod, BTreeMap::new()));
         let (pod, mut labels) =
-            identity.map_or_else(made_up, Ok).map_err(|error| invalid(error.to_string()))?;
-        // Those of the options win.
+            identity.map_or_else(placeholder, Ok).map_err(|error| invalid(error.to_string()))?;
+        // Labels from the endpoint's options override the container's labels.
         labels.extend(endpoint.options.labels);
         let ip = endpoint.ips.first().copied();
         let (network, mut siblings) = self.ask(until, move |view| {
@@ -280,13 +284,14 @@ impl Driver {
             container: Some(container),
         };
         let added = self.shared.metrics.measure("add", || self.add(add, until))?;
-        Ok(json!(Joined::new(interface, &added.ips, &routes_for_docker(&added, record, &siblings))))
+        Ok(json!(JoinResponse::new(interface, &added.ips, &routes_for_docker(&added, record, &siblings))))
     }
 
     /// Publishes a container's ports on the interface that has become its gateway.
     ///
-    /// Docker 28 chooses a gateway for each address family, but marks only an IPv4-only gateway in its request. An IPv6-only
-    /// gateway is inferred: the interface already has the ports, or another network of the container holds them for IPv4.
+    /// Docker 28 chooses a gateway for each address family, but marks only an IPv4-only gateway in its request. An
+    /// IPv6-only gateway is inferred: the interface already has the ports, or another network of the container holds
+    /// them for IPv4.
     fn publish(&self, asked: &ProgramConnectivity, until: Instant) -> Result<Value, Failure> {
         let ranges = port_ranges(&asked.options)?;
         if ranges.is_empty() {
@@ -322,17 +327,18 @@ impl Driver {
         Ok(json!({}))
     }
 
-    /// Finds the interface of an endpoint by its name, because Docker does not name the container.
+    /// Finds an endpoint's interface by the interface's name, because Docker's request does not identify the container.
     fn interface(&self, endpoint_id: &str, until: Instant) -> Result<Option<RuntimeInterface>, Failure> {
         let name = interface_name(endpoint_id);
         let interfaces = self.ask(until, |view| view.interfaces_of(Runtime::Docker))?;
         Ok(interfaces.into_iter().find(|interface| Some(&interface.key.interface) == name.as_ref()))
     }
 
-    /// The pod that an endpoint is for, and its labels. None if Docker does not say in time: the watcher learns it later.
+    /// Returns the pod name and labels of an endpoint's container. Returns `None` if Docker does not answer in time;
+    /// the watcher then fetches them later.
     fn identify(&self, asked: &Join) -> Option<(PodName, BTreeMap<String, String>)> {
         let docker = self.docker.as_ref()?;
-        let found = docker.container_of(&asked.network_id, &asked.endpoint_id, IDENTIFICATION);
+        let found = docker.container_of(&asked.network_id, &asked.endpoint_id, IDENTIFY_TIMEOUT);
         let found = found
             .inspect_err(|error| debug!("cannot get the starting container's details from Docker: {error}"));
         let container = found.ok()??;
@@ -348,13 +354,13 @@ impl Driver {
             Box::new(move || has_given_up.load(Ordering::Relaxed))
         };
         let make = |reply| Event::Pod(PodRequest::Add { add, netns: Some(netns), is_abandoned, reply });
-        let added = self.shared.inbox.request(left(until), make);
-        // After an answer nobody asks any more.
+        let added = self.shared.inbox.request(time_left(until), make);
+        // After a timeout, this cancels adding the interface. After an answer, the event loop ignores the flag.
         has_given_up.store(true, Ordering::Relaxed);
         added
     }
 
-    /// dockerd has moved the interface back by now.
+    /// Handles `DeleteEndpoint`. dockerd has already moved the interface back to the node's network namespace.
     fn delete(&self, asked: &DeleteEndpoint, until: Instant) -> Result<Value, Failure> {
         self.endpoints().remove(&asked.endpoint_id);
         if let Some(interface) = self.interface(&asked.endpoint_id, until)? {
@@ -363,7 +369,7 @@ impl Driver {
         Ok(json!({}))
     }
 
-    /// Returns the next step for a user who has not named a pool of a ClusterNetwork.
+    /// Returns advice for a user who has not specified a ClusterNetwork's pool as the subnet.
     fn advice(&self, until: Instant) -> Result<String, Failure> {
         Ok(match self.ask(until, |view| view.docker_subnets())?.as_slice() {
             [] => "there is no ClusterNetwork with an IPv4 pool yet; run: tartan init".into(),
@@ -371,7 +377,7 @@ impl Driver {
                 "use the network {}, which the agent creates ({}), or {}",
                 network::NAME,
                 network_command(network::NAME, pools),
-                network::SEPARATE
+                network::ISOLATION_ADVICE
             ),
         })
     }
@@ -381,7 +387,7 @@ impl Driver {
         until: Instant,
         answer: impl FnOnce(&View<'_>) -> T + Send + 'static,
     ) -> Result<T, Failure> {
-        self.shared.inbox.ask(Needs::NOTHING, left(until), answer)
+        self.shared.inbox.ask(Needs::NOTHING, time_left(until), answer)
     }
 
     fn endpoints(&self) -> MutexGuard<'_, BTreeMap<String, Endpoint>> {
@@ -389,8 +395,8 @@ impl Driver {
     }
 }
 
-/// Returns the routes that dockerd creates in the container. It fails if one of them exists already, so the agent adds the others
-/// once the container runs.
+/// Returns the routes that dockerd must create in the container. dockerd fails if a route already exists, so possible
+/// duplicates are omitted, and the agent adds them once the container runs.
 fn routes_for_docker(added: &Added, record: NetworkRecord, siblings: &[RuntimeInterface]) -> Vec<AddedRoute> {
     let is_wanted = |route: &&AddedRoute| {
         let has_gateway = siblings.iter().any(|other| other.default_routes.contains(&route.dst.family()));
@@ -400,7 +406,7 @@ fn routes_for_docker(added: &Added, record: NetworkRecord, siblings: &[RuntimeIn
         } else if record.always_offers_gateway || route.dst.first().is_multicast() {
             true
         } else {
-            // Networks of an earlier release may share a pool, and dockerd refuses an address that one of the routes covers.
+            // Networks of an earlier release may share a pool, and dockerd rejects an address that a route covers.
             (route.dst.length() == 0) != has_gateway
         }
     };
@@ -420,17 +426,17 @@ fn port_ranges(options: &EndpointOptions) -> Result<Vec<PortRange>, Failure> {
     }
 }
 
-/// The ClusterNetwork that has an address in its pools.
+/// Returns the ClusterNetwork whose pools contain `address`.
 fn network_of(view: &View<'_>, address: IpAddr) -> Option<NetworkName> {
     let mut networks = view.state.world().networks.iter();
     let network = networks.find(|network| network.ranges().any(|range| range.contains(address)))?;
     Some(network.name.clone())
 }
 
-/// A port of the host that would lead to two ports of one container.
+/// Returns a fixed host port that `ranges` publishes more than once.
 fn published_twice(ranges: &[PortRange]) -> Option<HostPort> {
     let fixed: Vec<HostPort> =
-        ranges.iter().filter(|range| !range.is_open()).map(|range| range.first).collect();
+        ranges.iter().filter(|range| !range.has_several_ports()).map(|range| range.first).collect();
     let mut ports = fixed.iter().enumerate();
     let twice = ports.find(|(at, port)| fixed.iter().take(*at).any(|other| other.overlaps(port)));
     twice.map(|(_, port)| *port)
@@ -443,7 +449,7 @@ fn random_mac() -> Result<Mac, Failure> {
 }
 
 fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
-    // dockerd repeats a call whose connection has ended, but the body was sent already (moby, `pkg/plugins/client.go`).
+    // dockerd retries a call after a broken connection, but with an empty body (moby, `pkg/plugins/client.go`).
     if body.is_empty() {
         return Err(invalid("the agent was restarted during Docker's request: try again"));
     }

@@ -1,5 +1,5 @@
-//! Binds a socket to each published port. nftables forwards the packets, but only a socket keeps Docker and other programs from
-//! taking the same port, and only binding one shows whether they have it already.
+//! Binds a socket to each published port. nftables forwards the packets, but only a bound socket prevents Docker and
+//! other programs from taking the port. Binding also detects whether the port is already in use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -15,7 +15,7 @@ pub(super) struct InUse;
 
 /// The sockets of published ports.
 pub(super) struct HeldPorts {
-    /// A port has no socket if the kernel refuses one for another reason than a conflict, or if the limit is reached.
+    /// Each port's socket, or `None` if binding failed for a reason other than a conflict, or if `limit` was reached.
     sockets: BTreeMap<HostPort, Option<Socket>>,
     /// Maximum number of sockets: half of the descriptors that the agent may open. Further ports are only checked.
     limit: usize,
@@ -27,7 +27,7 @@ impl HeldPorts {
         HeldPorts { sockets: BTreeMap::new(), limit: usize::try_from(descriptors / 2).unwrap_or(usize::MAX) }
     }
 
-    /// Holds a port. Succeeds if it is held already.
+    /// Reserves a port by binding a socket to it. Succeeds if the port is already reserved.
     pub(super) fn hold(&mut self, port: HostPort) -> Result<(), InUse> {
         if !self.sockets.contains_key(&port) {
             let socket = match bind(&port) {
@@ -39,13 +39,13 @@ impl HeldPorts {
         Ok(())
     }
 
-    /// Releases all ports but these.
+    /// Releases all ports except `ports`.
     pub(super) fn retain(&mut self, ports: &BTreeSet<HostPort>) {
         self.sockets.retain(|port, _| ports.contains(port));
     }
 }
 
-/// Binds a socket that does not listen, so that connections which nftables does not forward, as to `::1`, are refused.
+/// Binds a socket but does not listen, so that connections that nftables does not forward (as to `::1`) are refused.
 fn bind(port: &HostPort) -> io::Result<Socket> {
     let bind_to = |address: IpAddr| {
         let kind = match port.protocol {
@@ -57,7 +57,7 @@ fn bind(port: &HostPort) -> io::Result<Socket> {
         let address = SocketAddr::new(address, port.port.get());
         let socket = Socket::new(Domain::for_address(address), kind, None)?;
         socket.set_recv_buffer_size(0)?;
-        // The address may come to this host later, as that of a failover pair does.
+        // Use `IP_FREEBIND`, because the host may get the address later, as with a failover address.
         if address.is_ipv6() {
             socket.set_only_v6(port.address.is_some())?;
             socket.set_freebind_v6(true)?;
@@ -65,8 +65,9 @@ fn bind(port: &HostPort) -> io::Result<Socket> {
             socket.set_freebind_v4(true)?;
         }
         match socket.bind(&address.into()) {
-            // Connections of an earlier server in the state TIME_WAIT are no conflict. Once the option is cleared again, other
-            // sockets cannot listen on the port (net/ipv4/inet_connection_sock.c, `inet_bind_conflict`).
+            // A previous server's connections in TIME_WAIT are not a conflict, so retry with `SO_REUSEADDR`. Clearing
+            // the option afterwards prevents other sockets from listening on the port (net/ipv4/inet_connection_sock.c,
+            // `inet_bind_conflict`).
             Err(error) if error.kind() == ErrorKind::AddrInUse && kind == Type::STREAM => {
                 socket.set_reuse_address(true)?;
                 socket.bind(&address.into())?;
@@ -79,7 +80,7 @@ fn bind(port: &HostPort) -> io::Result<Socket> {
     match port.address {
         Some(address) => bind_to(address),
         None => match bind_to(Ipv6Addr::UNSPECIFIED.into()) {
-            // The kernel has no IPv6.
+            // Fall back to IPv4 if the kernel has no IPv6.
             Err(error) if error.kind() != ErrorKind::AddrInUse => bind_to(Ipv4Addr::UNSPECIFIED.into()),
             bound => bound,
         },

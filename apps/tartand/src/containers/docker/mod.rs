@@ -1,4 +1,5 @@
-//! Docker: dockerd asks the [`Driver`], and the [`Watcher`] asks dockerd, which never repeats what it once told in vain.
+//! The integration with Docker. The [`Driver`] answers dockerd's calls. The [`Watcher`] reads dockerd's state, because
+//! dockerd never repeats a call that the agent missed.
 
 mod api;
 mod dns;
@@ -30,7 +31,7 @@ use ports::PortPublisher;
 use records::NetworkRecords;
 pub(crate) use settings::DaemonSettings;
 
-/// How long the event loop may take to answer when no call of Docker's waits for it.
+/// Maximum time to wait for the event loop, outside of a call from dockerd.
 const LOOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state that the driver and the watcher share.
@@ -39,9 +40,9 @@ pub(super) struct Shared {
     metrics: Arc<Metrics>,
     records: NetworkRecords,
     ports: PortPublisher,
-    /// True if dockerd has asked for an interface since the watcher last looked, which shows that dockerd runs.
+    /// True if dockerd has called `Join` since the watcher's last check, which shows that dockerd is running.
     has_joined: AtomicBool,
-    /// Whether the watcher creates the network `tartan` if it is missing. Locked while it does.
+    /// True if the watcher may create the network `tartan`. The watcher holds this lock during the creation.
     makes_networks: Mutex<bool>,
     /// True while dockerd creates the network `tartan` for the watcher.
     is_making_network: AtomicBool,
@@ -60,7 +61,7 @@ impl Shared {
         }
     }
 
-    /// Creates no more networks. Waits until none is being created.
+    /// Stops the watcher from creating networks, and waits for a creation that is in progress.
     pub(super) fn stop_making_networks(&self) {
         *self.makes_networks.lock().unwrap_or_else(PoisonError::into_inner) = false;
     }
@@ -79,11 +80,11 @@ impl Shared {
     /// Removes an interface, and waits until its addresses and ports are free.
     fn delete(&self, key: AttachmentKey, until: Instant) -> Result<(), Failure> {
         let make = |reply| Event::Pod(PodRequest::Del { key, reply });
-        self.metrics.measure("del", || self.inbox.request(left(until), make))?;
+        self.metrics.measure("del", || self.inbox.request(time_left(until), make))?;
         self.ports.refresh(until)
     }
 }
 
-fn left(until: Instant) -> Duration {
+fn time_left(until: Instant) -> Duration {
     until.saturating_duration_since(Instant::now())
 }

@@ -1,4 +1,4 @@
-//! Docker's networks of Tartan's driver: the network `tartan`, which the agent makes on each host, and checks of the others.
+//! Creates the Docker network `tartan` on each host, and checks the other Docker networks that use Tartan's driver.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,13 +8,13 @@ use tartan_containers::EngineError;
 use tartan_model::{Cidr, Family, Names, NetworkName};
 use tracing::info;
 
-use super::api::{Docker, Network, TIME};
+use super::api::{Docker, Network, REQUEST_TIMEOUT};
 
-/// The network's name, by which `docker run --network tartan` finds it.
+/// The name of the network that the agent creates, as in `docker run --network tartan`.
 pub(super) const NAME: &str = "tartan";
 
-/// Makes the network `tartan` unless there is one, or `may_make` is false. `ours` are the networks of our driver. Returns why
-/// there is none of the cluster's pools.
+/// Creates the network `tartan` if it is missing and `may_make` is true. `ours` lists the networks that use Tartan's
+/// driver. Returns a warning if the existing network does not match `pools`, or if Docker refuses to create it.
 pub(super) fn ensure(
     docker: &Docker,
     ours: &[Network],
@@ -32,9 +32,9 @@ pub(super) fn ensure(
     if let Some(network) = ours.iter().find(|network| network.name == NAME) {
         return Ok(if network.has_pools(pools) { None } else { wrong(network) });
     }
-    match docker.network(NAME, TIME) {
+    match docker.network(NAME, REQUEST_TIMEOUT) {
         Ok(network) if network.name == NAME => return Ok(wrong(&network)),
-        // Docker also finds a network by the beginning of its id.
+        // Docker also matches a prefix of a network's ID, so the result may be a different network.
         Ok(_) | Err(EngineError::Refused { status: 404, .. }) => {}
         Err(error) => return Err(error),
     }
@@ -60,10 +60,10 @@ pub(super) fn ensure(
 }
 
 /// The advice for a user who wants Docker networks that are isolated from each other.
-pub(super) const SEPARATE: &str =
+pub(super) const ISOLATION_ADVICE: &str =
     "give each network its own subnet: `tartan network create NAME` prints the command";
 
-/// Returns the ClusterNetwork that a Docker network attaches containers to. `pools` has the pools of all ClusterNetworks.
+/// Returns the ClusterNetwork that a Docker network attaches containers to. `pools` maps each pool to its owner.
 pub(super) fn cluster_network<'a>(
     network: &Network,
     pools: &'a BTreeMap<Cidr, NetworkName>,
@@ -82,7 +82,7 @@ pub(super) fn not_isolated(networks: &[Network], pools: &BTreeMap<Cidr, NetworkN
     let warning = |(shared, names): (&NetworkName, BTreeSet<&str>)| {
         format!(
             "Docker's networks {} are not isolated from each other, because they share the ClusterNetwork {shared}; \
-             {SEPARATE}",
+             {ISOLATION_ADVICE}",
             Names::of(names)
         )
     };

@@ -1,5 +1,5 @@
-//! Publishes the ports of Docker's containers. They belong to the network that Docker has chosen as the container's gateway, and
-//! Docker moves them whenever its choice changes.
+//! Publishes the ports of Docker's containers. They belong to the network that Docker has chosen as the container's
+//! gateway, and Docker moves them whenever its choice changes.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,7 +13,7 @@ use tartan_decide::Phase;
 use tartan_model::{AttachmentKey, Cidr, Family, HostPort, PodName, Port, Runtime};
 
 use super::held_ports::HeldPorts;
-use super::left;
+use super::time_left;
 use crate::event::{Event, Inbox};
 use crate::kernel::Needs;
 use crate::pods::{PodRequest, RuntimeReport};
@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long to wait for an interface that is being removed to release a port.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Chooses, holds and publishes ports, for one call at a time.
+/// Chooses, reserves and publishes host ports. It handles one call at a time.
 pub(super) struct PortPublisher {
     inbox: Inbox,
     state: Mutex<State>,
@@ -50,7 +50,7 @@ impl PortPublisher {
         PortPublisher { inbox, state: Mutex::new(State { held: HeldPorts::new(), conflicts: Vec::new() }) }
     }
 
-    /// Replaces the published ports of an interface. From each range it gets the first free port.
+    /// Replaces the published ports of an interface. The interface gets the first free port of each range.
     pub(super) fn publish(
         &self,
         interface: &RuntimeInterface,
@@ -60,12 +60,14 @@ impl PortPublisher {
         let give_up = until.min(Instant::now() + RELEASE_TIMEOUT);
         loop {
             let mut state = self.lock(until)?;
-            let mut taken = self.inbox.ask(Needs::NOTHING, left(until), taken_ports)?;
+            let mut taken = self.inbox.ask(Needs::NOTHING, time_left(until), taken_ports)?;
             taken.retain(|taken| taken.key.container != interface.key.container);
-            let fixed = || ranges.iter().filter(|range| !range.is_open());
+            let fixed = || ranges.iter().filter(|range| !range.has_several_ports());
             let holder = taken.iter().find(|taken| fixed().any(|range| range.first.overlaps(&taken.port)));
             match holder {
-                // Docker gives up deleting an interface while no agent answers, and starts the container again.
+                // Wait if the port belongs to an interface that is being removed, or to this container's previous
+                // interface. While the agent is down, Docker gives up deleting an interface and may restart the
+                // container.
                 Some(holder)
                     if (holder.is_leaving || holder.pod == interface.pod) && Instant::now() < give_up =>
                 {
@@ -84,13 +86,14 @@ impl PortPublisher {
             state.held.retain(&taken.iter().map(|taken| taken.port).collect());
             let published = choose(ranges, &taken, &mut state.held).and_then(|ports| {
                 let key = interface.key.clone();
-                self.inbox.request(left(until), |reply| Event::Pod(PodRequest::Publish { key, ports, reply }))
+                self.inbox
+                    .request(time_left(until), |reply| Event::Pod(PodRequest::Publish { key, ports, reply }))
             });
             return published.and(self.hold_published(&mut state, until));
         }
     }
 
-    /// Holds the ports that are published and no others, and reports those that another program has.
+    /// Binds sockets to exactly the published ports, and reports the ports that another program has bound.
     pub(super) fn refresh(&self, until: Instant) -> Result<(), Failure> {
         self.hold_published(&mut *self.lock(until)?, until)
     }
@@ -104,7 +107,7 @@ impl PortPublisher {
 
     fn hold_published(&self, state: &mut State, until: Instant) -> Result<(), Failure> {
         let interfaces =
-            self.inbox.ask(Needs::NOTHING, left(until), |view| view.interfaces_of(Runtime::Docker))?;
+            self.inbox.ask(Needs::NOTHING, time_left(until), |view| view.interfaces_of(Runtime::Docker))?;
         state.held.retain(&interfaces.iter().flat_map(|interface| &interface.host_ports).copied().collect());
         let mut conflicts = Vec::new();
         for RuntimeInterface { pod, host_ports, .. } in &interfaces {
@@ -154,9 +157,10 @@ fn taken_ports(view: &View<'_>) -> Vec<Taken> {
     taken
 }
 
-/// Chooses and holds one port of each range. Fixed ports come first, so that no range takes one of them.
+/// Chooses and reserves one port from each range. Fixed ports are reserved first, so that no range takes one of them.
 fn choose(ranges: &[PortRange], taken: &[Taken], held: &mut HeldPorts) -> Result<Vec<HostPort>, Failure> {
-    let (open, fixed): (Vec<&PortRange>, Vec<&PortRange>) = ranges.iter().partition(|range| range.is_open());
+    let (open, fixed): (Vec<&PortRange>, Vec<&PortRange>) =
+        ranges.iter().partition(|range| range.has_several_ports());
     let mut chosen: Vec<HostPort> = Vec::new();
     for port in fixed.into_iter().map(|range| range.first) {
         let in_use = |_| invalid(format!("{port} is already in use on this host; choose another port"));
@@ -165,7 +169,7 @@ fn choose(ranges: &[PortRange], taken: &[Taken], held: &mut HeldPorts) -> Result
     }
     let mut last_choice: Option<(&PortRange, Port)> = None;
     for range in open {
-        // The ports that were skipped for the previous range are still in use.
+        // If the previous range was the same, continue at its chosen port, because all lower ports are in use.
         let begin = last_choice
             .filter(|(before, _)| are_alike(before, range))
             .map_or(range.first.port, |(_, port)| port);
@@ -188,7 +192,7 @@ fn choose(ranges: &[PortRange], taken: &[Taken], held: &mut HeldPorts) -> Result
     Ok(chosen)
 }
 
-/// Returns true if two ranges have the same ports of the node.
+/// Returns true if two ranges cover the same host ports.
 fn are_alike(one: &PortRange, other: &PortRange) -> bool {
     HostPort { to: other.first.to, ..one.first } == other.first && one.last == other.last
 }

@@ -1,5 +1,5 @@
-//! What the agent remembers about Docker's networks. dockerd passes a network's options only when it creates the network, and its
-//! API does not answer while it starts the containers that have a restart policy.
+//! Stores the options of Docker's networks on disk. dockerd passes a network's options only when it creates the
+//! network, and its API does not answer while it starts the containers that have a restart policy.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,8 +18,8 @@ const FILE: &str = "docker-networks.json";
 pub(super) struct NetworkRecord {
     /// True if the network was created with `--internal`.
     pub(super) internal: bool,
-    /// True if Docker may choose the network as a container's gateway. Otherwise only the container's first Tartan network
-    /// offers a gateway.
+    /// True if Docker may choose the network as a container's gateway. Otherwise only the container's first Tartan
+    /// network offers a gateway.
     pub(super) always_offers_gateway: bool,
 }
 

@@ -1,5 +1,6 @@
-//! Follows Docker's events, and compares the interfaces of its containers with what it runs: dockerd does not repeat what it told
-//! an agent that was away, and it tells nobody when a container has got its network namespace.
+//! Follows Docker's events, and compares the agent's interfaces with Docker's containers. This is needed because
+//! dockerd does not repeat calls that failed while the agent was down, and does not notify the driver when a container
+//! gets its network namespace.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -29,55 +30,56 @@ use crate::pods::{DockerStatus, PodRequest, RuntimeReport};
 use crate::query::RuntimeInterface;
 use crate::reply::error_chain;
 
-/// `filters={"type":["container","network"]}`
+/// The query, decoded, is `filters={"type":["container","network"]}`.
 const EVENTS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%7D";
-/// What happens to containers that may change something here.
+/// The event actions that can affect a container's interfaces.
 const ACTIONS: [&str; 6] = ["start", "die", "destroy", "connect", "disconnect", "rename"];
-/// How often to look for Docker.
-const LOOK: Duration = Duration::from_secs(2);
-/// How long Docker has after an event to note everything about it.
-const SETTLE: Duration = Duration::from_millis(100);
-/// How long after an event others are heeded together with it, in nanoseconds.
-const TOGETHER: u64 = 50_000_000;
-/// How old an event may be that Docker tells a second time, in nanoseconds. An older one is of a clock that was set back.
-const REPEATED: u64 = 10_000_000_000;
-/// How often to compare without an event, and how soon after a failure.
+/// Interval between two checks of whether Docker is running.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Delay after an event, so that Docker's API reflects the change before it is read.
+const SETTLE_DELAY: Duration = Duration::from_millis(100);
+/// Events within this many nanoseconds of each other share one comparison of the agent's state with Docker's.
+const BATCH_WINDOW_NS: u64 = 50_000_000;
+/// Maximum age of an already handled event, in nanoseconds. An older timestamp means that the clock was set back.
+const MAX_EVENT_AGE_NS: u64 = 10_000_000_000;
+/// Interval between two full comparisons of the agent's interfaces with Docker's containers.
 const INTERVAL: Duration = Duration::from_secs(60);
+/// Delay before a failed or incomplete comparison with Docker's state is repeated.
 const RETRY: Duration = Duration::from_secs(5);
-/// How long the network `tartan` stays away after it was removed. A script that replaces it has that much time.
+/// Delay before the network `tartan` is recreated after its removal, so that a script has time to replace it.
 const RECREATE_DELAY: Duration = Duration::from_secs(2);
-/// The most stopped containers that are looked at each time.
-const MOST_STOPPED: usize = 256;
+/// Maximum number of stopped containers that one comparison with Docker's state inspects.
+const MAX_STOPPED: usize = 256;
 
-/// What distinguishes a daemon from the one before: when its pid file was written, in seconds and nanoseconds.
+/// Identifies one run of dockerd by the modification time of its pid file, in seconds and nanoseconds.
 type Daemon = (i64, i64);
 
-/// Asks Docker for as long as the agent runs.
+/// Keeps the agent's state in sync with Docker's, for as long as the agent runs.
 pub(in crate::containers) struct Watcher {
     docker: Docker,
     shared: Arc<Shared>,
-    /// `None` if the agent serves no names.
+    /// The check of Docker's DNS setting, or `None` if the agent serves no container names.
     dns: Option<DnsSetting>,
     internal: InternalSubnets,
-    /// Disconnected when the agent ends.
+    /// A channel that is disconnected when the agent stops.
     ending: Receiver<Infallible>,
-    /// The daemon whose events were followed last, and when they ended.
+    /// The last daemon whose event stream was followed, and the time at which the stream ended.
     last_daemon: Option<(Daemon, Instant)>,
-    /// What was last reported.
+    /// The status that was last reported to the event loop.
     status: DockerStatus,
-    /// When the next full comparison is due.
+    /// When the next full comparison with Docker's state is due.
     next: Instant,
-    /// When to look again at containers that were not finished.
+    /// The time of the next check of containers whose labels or network namespace are still unknown.
     again: Option<Instant>,
-    /// The time of events that the last comparison has heeded, as Docker tells it.
-    heeded: u64,
-    /// The pools of the network `tartan` as it was last found right, or made, since Docker answers.
+    /// The timestamp up to which events are covered by the last comparison, in nanoseconds on Docker's clock.
+    handled_until: u64,
+    /// The pools with which the network `tartan` was last verified or created. Cleared for each new event stream.
     pools: Vec<Cidr>,
-    /// The cluster had no pools for it yet.
+    /// True if the cluster had no pools for the network `tartan` at the last comparison.
     awaits_pools: bool,
 }
 
-/// What the event loop knows, and what is compared with it.
+/// The snapshot of the agent's state that is compared with Docker's.
 struct Known {
     interfaces: Vec<RuntimeInterface>,
     pools: Vec<Cidr>,
@@ -102,7 +104,7 @@ impl Watcher {
             status: DockerStatus::default(),
             next: Instant::now(),
             again: None,
-            heeded: 0,
+            handled_until: 0,
             pools: Vec::new(),
             awaits_pools: false,
         }
@@ -114,10 +116,10 @@ impl Watcher {
             let daemon = self.daemon();
             if is_called || daemon.is_some_and(|daemon| self.is_another(daemon)) {
                 self.follow(daemon, is_called);
-                // Those calls came before the end of the events.
+                // `Join` calls from before the end of the event stream do not show that dockerd is still running.
                 self.shared.has_joined.store(false, Ordering::Relaxed);
             }
-            if self.ends_within(LOOK) {
+            if self.ends_within(POLL_INTERVAL) {
                 return;
             }
         }
@@ -127,14 +129,14 @@ impl Watcher {
         matches!(self.ending.recv_timeout(time), Err(RecvTimeoutError::Disconnected))
     }
 
-    /// The daemon that runs, by the file that it writes beside its socket. systemd starts Docker for anybody who connects to the
-    /// socket (systemd.socket(5)), so that a Docker that was stopped would not stay so.
+    /// Identifies the running daemon by the pid file next to its socket. Connecting to the socket instead would make
+    /// systemd start a Docker that the user has stopped (systemd.socket(5)).
     fn daemon(&self) -> Option<Daemon> {
         let file = fs::metadata(self.docker.socket.with_extension("pid")).ok()?;
         Some((file.mtime(), file.mtime_nsec()))
     }
 
-    /// Whether this is no daemon that is about to end: it ends its events first, and removes the file last.
+    /// Returns false if `daemon` is probably shutting down: it has closed its event stream, but its pid file remains.
     fn is_another(&self, daemon: Daemon) -> bool {
         self.last_daemon.is_none_or(|(last, ended)| last != daemon || ended.elapsed() > INTERVAL)
     }
@@ -144,26 +146,26 @@ impl Watcher {
         let mut has_begun = false;
         let outcome = engine.follow(EVENTS, |event| {
             if !std::mem::replace(&mut has_begun, true) {
-                (self.next, self.heeded) = (Instant::now(), 0);
+                (self.next, self.handled_until) = (Instant::now(), 0);
                 self.pools.clear();
             }
             self.handle(event.as_ref())
         });
         let failure = match outcome {
-            // It has ended, in one way or another.
+            // The stream was open and has ended. That is not a failure, whatever the reason.
             _ if has_begun => {
                 self.last_daemon = daemon.map(|daemon| (daemon, Instant::now()));
                 None
             }
             Ok(()) => None,
-            // It is about to listen.
+            // dockerd has written its pid file, but does not listen yet.
             Err(EngineError::Absent { .. }) if !is_called => None,
             Err(error) => Some(unreachable(&error)),
         };
         self.report(DockerStatus { failure, ..DockerStatus::default() });
     }
 
-    /// Handles an event, or that there is none.
+    /// Handles an event from Docker. With `None`, which means a new or idle stream, only the timers are checked.
     fn handle(&mut self, event: Option<&Value>) -> ControlFlow<()> {
         if self.ends_within(Duration::ZERO) {
             return ControlFlow::Break(());
@@ -184,35 +186,35 @@ impl Watcher {
         }
         let is_full = now >= self.next || event.is_none() && self.has_first_pools();
         let is_due = is_full || self.again.is_some_and(|at| now >= at);
-        if is_due || event.is_some_and(|event| self.is_news(event)) {
+        if is_due || event.is_some_and(|event| self.is_new_event(event)) {
             if event.is_some() {
-                sleep(SETTLE);
+                sleep(SETTLE_DELAY);
             }
             self.compare(is_full);
         }
         ControlFlow::Continue(())
     }
 
-    /// Whether there are pools for a network by now.
+    /// Returns true if the watcher was waiting for the cluster's pools, and they now exist.
     fn has_first_pools(&self) -> bool {
         let has_pools =
             || self.shared.inbox.ask(Needs::NOTHING, LOOP_TIMEOUT, |view| !view.docker_subnets().is_empty());
         self.awaits_pools && has_pools() == Ok(true)
     }
 
-    /// Whether something may have changed since the last comparison.
-    fn is_news(&mut self, event: &Value) -> bool {
+    /// Returns true if the event is relevant and the last comparison did not cover it. In that case, records its time.
+    fn is_new_event(&mut self, event: &Value) -> bool {
         let action = event.get("Action").and_then(Value::as_str).unwrap_or_default();
         let time = event.get("timeNano").and_then(Value::as_u64);
-        if !ACTIONS.contains(&action) || time.is_some_and(|time| is_heeded(time, self.heeded)) {
+        if !ACTIONS.contains(&action) || time.is_some_and(|time| is_handled(time, self.handled_until)) {
             return false;
         }
-        self.heeded = time.map_or(self.heeded, |time| time.saturating_add(TOGETHER));
+        self.handled_until = time.map_or(self.handled_until, |time| time.saturating_add(BATCH_WINDOW_NS));
         true
     }
 
     fn compare(&mut self, is_full: bool) {
-        // Before Docker is asked: what joins meanwhile cannot be taken for gone.
+        // Read the agent's state before Docker's, so that a container that joins in between does not look removed.
         let known = self.shared.inbox.ask(Needs::NOTHING, LOOP_TIMEOUT, |view| Known {
             interfaces: view.interfaces_of(Runtime::Docker),
             pools: view.docker_subnets(),
@@ -239,10 +241,10 @@ impl Watcher {
         }
     }
 
-    /// Makes good what was missed. If any answer of Docker's is missing, nothing is removed.
+    /// Makes the agent's interfaces match Docker's containers. Removes nothing unless Docker has listed all endpoints.
     fn compare_with(&mut self, known: &Known, is_full: bool) -> Result<DockerStatus, EngineError> {
         let networks = self.docker.networks()?;
-        let held = networks.iter().flat_map(Network::held);
+        let held = networks.iter().flat_map(Network::endpoints);
         let held: BTreeMap<IfName, &str> =
             held.filter_map(|(container, held)| Some((held.interface()?, container))).collect();
         let (there, gone): (Vec<_>, Vec<_>) =
@@ -258,14 +260,14 @@ impl Watcher {
         }
         self.restore_records(&networks);
         self.remove_unconfined(&networks, &there);
-        let network = self.look_at_network(&networks, &known.pools, is_full)?;
+        let network = self.check_network(&networks, &known.pools, is_full)?;
         let containers = self.docker.containers()?;
         let mut described = Ok(());
         for interface in there {
             let id = held.get(&interface.key.interface).copied().unwrap_or_default();
             let container = containers.iter().find(|container| container.id == id);
             if let Some(container) = container.filter(|container| container.is_running()) {
-                // One that fails does not keep the others.
+                // An error for one container does not stop the others from being processed.
                 described = described.and(self.describe(interface, container));
             }
         }
@@ -273,10 +275,10 @@ impl Watcher {
         let stayed_down = self.stayed_down(&networks, &containers, is_full)?;
         let shared_subnets = network::not_isolated(&networks, &known.all_pools);
         let dns_remedy = self.dns.as_ref().and_then(DnsSetting::remedy);
-        Ok(DockerStatus { failure: None, network, shared_subnets, dns_remedy, stayed_down })
+        Ok(DockerStatus { failure: None, network, shared_subnets, dns_remedy, failed_to_start: stayed_down })
     }
 
-    /// Records the internal networks that the agent does not know as such, because its state directory was lost.
+    /// Records Docker's internal networks, in case their records were lost with the agent's state directory.
     fn restore_records(&self, networks: &[Network]) {
         let record = NetworkRecord { internal: true, always_offers_gateway: true };
         for network in networks.iter().filter(|network| network.is_internal) {
@@ -286,9 +288,9 @@ impl Watcher {
         }
     }
 
-    /// Removes interfaces that joined an internal network while its record was lost, because they can reach the outside.
+    /// Removes interfaces that joined an internal network while its record was lost, because they are not isolated.
     fn remove_unconfined(&self, networks: &[Network], interfaces: &[&RuntimeInterface]) {
-        let internal = networks.iter().filter(|network| network.is_internal).flat_map(Network::held);
+        let internal = networks.iter().filter(|network| network.is_internal).flat_map(Network::endpoints);
         let internal: Vec<IfName> = internal.filter_map(|(_, held)| held.interface()).collect();
         for open in interfaces.iter().filter(|it| !it.is_internal && internal.contains(&it.key.interface)) {
             warn!(
@@ -301,14 +303,15 @@ impl Watcher {
         }
     }
 
-    /// Tells the event loop what it does not know of a container that runs: where its interface is, its labels, or its names.
+    /// Sends a running container's name, labels and aliases to the event loop, unless they and its network namespace
+    /// are already known.
     fn describe(&self, interface: &RuntimeInterface, container: &Container) -> Result<(), EngineError> {
         let Some(pod) = container.pod() else { return Ok(()) };
         if !interface.is_outside && !interface.awaits_labels && interface.pod == pod {
             return Ok(());
         }
         let details = match self.docker.inspect(&container.id) {
-            // It has ended meanwhile.
+            // The container was removed in the meantime.
             Err(EngineError::Refused { status: 404, .. }) => return Ok(()),
             details => details?,
         };
@@ -321,18 +324,18 @@ impl Watcher {
         Ok(())
     }
 
-    /// The containers that Docker was to start by itself and could not. Between full comparisons only those are looked at again
-    /// that were known: there may be many others.
+    /// Returns the containers with a restart policy that Docker failed to start. Unless `is_full`, only rechecks those
+    /// that were already reported, because there may be many stopped containers.
     fn stayed_down(
         &self,
         networks: &[Network],
         containers: &[Container],
         is_full: bool,
     ) -> Result<Vec<String>, EngineError> {
-        // Docker does not answer about a container that it is starting.
+        // Skip containers that are starting, because Docker does not answer requests to inspect them.
         let is_starting =
-            |name: &str| networks.iter().flat_map(Network::held).any(|(_, held)| held.name == name);
-        let is_known = |name: &str| self.status.stayed_down.iter().any(|known| known == name);
+            |name: &str| networks.iter().flat_map(Network::endpoints).any(|(_, held)| held.name == name);
+        let is_known = |name: &str| self.status.failed_to_start.iter().any(|known| known == name);
         let stopped = containers.iter().filter(|container| {
             let name = container.name();
             container.is_stopped()
@@ -341,7 +344,7 @@ impl Watcher {
                 && !is_starting(name)
         });
         let mut down = Vec::new();
-        for container in stopped.take(MOST_STOPPED) {
+        for container in stopped.take(MAX_STOPPED) {
             match self.docker.inspect(&container.id) {
                 Ok(details) if details.has_stayed_down() => down.push(container.name().into()),
                 Ok(_) | Err(EngineError::Refused { status: 404, .. }) => {}
@@ -351,8 +354,9 @@ impl Watcher {
         Ok(down)
     }
 
-    /// Creates the network `tartan` if it is missing, as after `docker network prune`. Returns what is wrong with it.
-    fn look_at_network(
+    /// Creates the network `tartan` if it is missing, for example after `docker network prune`. Returns a warning if
+    /// the network is wrong or cannot be created.
+    fn check_network(
         &mut self,
         networks: &[Network],
         pools: &[Cidr],
@@ -380,9 +384,9 @@ impl Watcher {
     }
 }
 
-/// Whether an event of this time is among those that were heeded until another time.
-fn is_heeded(time: u64, heeded: u64) -> bool {
-    (heeded.saturating_sub(REPEATED)..=heeded).contains(&time)
+/// Returns true if an event at `time` was covered by the comparison that handled all events up to `handled_until`.
+fn is_handled(time: u64, handled_until: u64) -> bool {
+    (handled_until.saturating_sub(MAX_EVENT_AGE_NS)..=handled_until).contains(&time)
 }
 
 fn unreachable(error: &EngineError) -> String {
@@ -396,10 +400,13 @@ mod tests {
 
     #[test]
     fn events_count_once_also_after_the_clock_was_set_back() {
-        let heeded = 3_600 * 1_000_000_000;
-        assert!(is_heeded(heeded, heeded) && is_heeded(heeded - TOGETHER, heeded));
-        assert!(!is_heeded(heeded + 1, heeded));
-        assert!(!is_heeded(heeded / 2, heeded), "half an hour earlier");
-        assert!(!is_heeded(1, 0), "none was heeded yet");
+        let handled_until = 3_600 * 1_000_000_000;
+        assert!(
+            is_handled(handled_until, handled_until)
+                && is_handled(handled_until - BATCH_WINDOW_NS, handled_until)
+        );
+        assert!(!is_handled(handled_until + 1, handled_until));
+        assert!(!is_handled(handled_until / 2, handled_until), "half an hour earlier");
+        assert!(!is_handled(1, 0), "no event was handled yet");
     }
 }

@@ -1,4 +1,4 @@
-//! ADD: what it makes, why it is refused, what it waits for, and that nothing stays of one that fails.
+//! Tests of CNI ADD: what it creates, when it is refused, what it waits for, and that a failed ADD is rolled back.
 
 use tartan_api::rpc::FailureCode;
 use tartan_sim::TestAgent;
@@ -51,7 +51,7 @@ fn an_add_with_an_address_of_another_range_is_refused() {
 }
 
 #[test]
-fn a_container_that_is_there_is_not_added_twice() {
+fn an_existing_container_is_not_added_twice() {
     let mut agent = agent();
     let web = agent.add("web");
     agent.tick();
@@ -97,7 +97,7 @@ fn an_add_waits_for_a_block() {
     assert_connected(&agent, "web", address);
 }
 
-/// Policies select a pod by the labels of its Pod, which the runtime may know before the agent does.
+/// Policies select a pod by the labels of its Pod object, which may reach the agent later than the ADD.
 #[test]
 fn an_add_waits_for_its_pod_where_the_cluster_reports_pods() {
     let cluster = cluster();
@@ -131,7 +131,7 @@ fn an_add_waits_for_the_block_of_the_address_that_it_asks_for() {
 fn an_add_whose_client_is_gone_does_not_begin() {
     let (cluster, mut agent) = agent_in_cluster();
     let before = rows(&agent);
-    // The runtime has killed the plugin, and its DEL was quicker.
+    // The runtime has killed the plugin, and its DEL reached the agent before the ADD.
     agent.del("web");
     let web = agent.add_abandoned("web");
     agent.settle();
@@ -141,7 +141,7 @@ fn an_add_whose_client_is_gone_does_not_begin() {
 }
 
 #[test]
-fn nothing_stays_of_an_add_whose_client_goes_away() {
+fn an_add_is_rolled_back_if_its_client_disconnects() {
     let (cluster, mut agent) = agent_in_cluster();
     let before = rows(&agent);
     let web = agent.add_abandoned_halfway("web");
@@ -154,7 +154,7 @@ fn nothing_stays_of_an_add_whose_client_goes_away() {
 }
 
 #[test]
-fn nothing_stays_of_an_add_whose_host_end_fails() {
+fn an_add_is_rolled_back_if_its_host_end_fails() {
     let (cluster, mut agent) = agent_in_cluster();
     let before = rows(&agent);
     for table in ["link", "neighbor", "route"] {
@@ -174,7 +174,7 @@ fn nothing_stays_of_an_add_whose_host_end_fails() {
 }
 
 #[test]
-fn nothing_stays_of_an_add_whose_pod_end_fails() {
+fn an_add_is_rolled_back_if_its_pod_end_fails() {
     let (cluster, mut agent) = agent_in_cluster();
     let before = rows(&agent);
     for table in ["link", "address", "route"] {
@@ -191,7 +191,7 @@ fn nothing_stays_of_an_add_whose_pod_end_fails() {
 }
 
 #[test]
-fn a_container_that_comes_again_in_another_namespace_replaces_its_previous_interface() {
+fn a_container_added_again_in_another_namespace_replaces_its_interface() {
     let (cluster, mut agent) = agent_in_cluster();
     agent.add("web");
     agent.tick();

@@ -1,4 +1,5 @@
-//! Sockets for pods' proxies: who is answered and since when, and that requests decide nothing where nobody judges them.
+//! Tests of the authorization sockets for pods' proxies: when a socket is open, and that HTTP rules allow no traffic
+//! unless a proxy can enforce them.
 
 use std::net::SocketAddr;
 
@@ -23,12 +24,12 @@ fn cluster() -> MemoryCluster {
     cluster
 }
 
-/// The request for a pod that says that it has a proxy.
+/// Adds the label that declares that the pod has a proxy.
 fn with_proxy(add: &mut Add) {
     add.labels.insert("tartan.dev/proxy".into(), "envoy".into());
 }
 
-/// An agent with the pod `web`, and the address of that.
+/// Returns an agent with the pod `web`, which has a proxy, and the pod's address with port 80.
 fn with_web(cluster: &MemoryCluster) -> (TestAgent, SocketAddr) {
     let mut agent = ready(cluster, 1);
     let web = agent.add_with("web", with_proxy);
@@ -51,7 +52,7 @@ fn question(server: SocketAddr) -> ProxyQuestion {
     }
 }
 
-/// Whether the kernel lets a port of TCP in for some clients, so that requests there can be judged.
+/// Returns true if the kernel's policy allows some clients to reach a TCP port, leaving the HTTP rules to the proxy.
 fn lets_some_in(agent: &TestAgent) -> bool {
     let rows = agent.kernel.rows();
     let mut policy = rows.iter().filter_map(|row| if let Row::Policy(row) = row { Some(row) } else { None });
@@ -92,9 +93,9 @@ fn where_another_process_has_the_socket_the_kernel_lets_nothing_in() {
     web.ok();
     assert_eq!(agent.authorizer().pods(), [""; 0]);
     assert!(!lets_some_in(&agent));
-    let told = codes(&mut agent);
-    let is_told = |code: &str| told.iter().any(|told| told == code);
-    assert!(is_told("AuthorizerNameTaken") && is_told("NobodyAsks"), "{told:?}");
+    let reported = codes(&mut agent);
+    let is_reported = |code: &str| reported.iter().any(|reported| reported == code);
+    assert!(is_reported("AuthorizerNameTaken") && is_reported("NobodyAsks"), "{reported:?}");
     assert_eq!(agent.reasons(), [""; 0], "a pod cannot make its node unhealthy");
     agent.kernel.take_sockets("web", false);
     agent.wait(2);
@@ -104,7 +105,7 @@ fn where_another_process_has_the_socket_the_kernel_lets_nothing_in() {
 }
 
 #[test]
-fn a_new_agent_answers_nobody_before_it_knows_all() {
+fn a_restarted_agent_serves_no_proxy_before_its_initial_sync() {
     let cluster = cluster();
     let (mut agent, web) = with_web(&cluster);
     cluster.hang();
@@ -120,7 +121,7 @@ fn a_new_agent_answers_nobody_before_it_knows_all() {
 }
 
 #[test]
-fn answers_end_with_the_policy_that_they_came_from() {
+fn a_policy_change_invalidates_cached_answers() {
     let cluster = cluster();
     let (mut agent, _) = with_web(&cluster);
     agent.authorizer().take_touched();
@@ -132,7 +133,7 @@ fn answers_end_with_the_policy_that_they_came_from() {
 }
 
 #[test]
-fn a_namespace_that_is_gone_is_let_go_without_a_del() {
+fn the_socket_of_a_deleted_namespace_is_closed_without_a_del() {
     let cluster = cluster();
     let (mut agent, _) = with_web(&cluster);
     agent.kernel.delete_netns("web");
@@ -141,7 +142,7 @@ fn a_namespace_that_is_gone_is_let_go_without_a_del() {
 }
 
 #[test]
-fn without_a_service_mesh_proxies_are_answered_and_requests_decide_nothing() {
+fn without_a_service_mesh_proxies_are_served_but_http_rules_open_no_port() {
     let cluster = cluster();
     let (mut agent, web) = with_web(&cluster);
     cluster.apply(&NETWORK.replace(", serviceMesh: true", ""));

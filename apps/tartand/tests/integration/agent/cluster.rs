@@ -1,4 +1,4 @@
-//! What the cluster does to an agent: outages, a wipe, a lost name, barriers, deleted networks.
+//! Tests of store outages, data loss in the store, the loss of the node's name, `apply --wait` and deleted networks.
 
 use tartan_model::Cidr;
 use tartan_sim::{MemoryCluster, TestAgent};
@@ -7,7 +7,7 @@ use tartand::cluster::Exit;
 
 use super::{NETWORK, agent_in_cluster, assert_connected, cluster, ready, route, rows};
 
-/// Two agents that know each other.
+/// Returns a cluster and two agents that have discovered each other.
 fn pair() -> (MemoryCluster, TestAgent, TestAgent) {
     let cluster = cluster();
     let (mut one, mut other) = (ready(&cluster, 1), ready(&cluster, 2));
@@ -21,7 +21,7 @@ fn has_route(agent: &TestAgent, block: Cidr) -> bool {
 }
 
 #[test]
-fn during_an_outage_pods_come_and_are_published_afterwards() {
+fn pods_added_during_an_outage_are_published_afterwards() {
     let (cluster, mut agent, other) = pair();
     let before = rows(&agent);
     cluster.fail("the disk is full");
@@ -80,7 +80,7 @@ fn pods_of_a_dead_node_stay_reachable() {
 }
 
 #[test]
-fn an_agent_ends_whose_name_another_node_takes() {
+fn an_agent_exits_if_another_node_takes_its_name() {
     let (cluster, mut agent) = agent_in_cluster();
     let web = agent.add("web");
     agent.settle();
@@ -93,7 +93,7 @@ fn an_agent_ends_whose_name_another_node_takes() {
 }
 
 #[test]
-fn a_barrier_is_answered_when_the_kernel_has_everything() {
+fn a_barrier_is_answered_when_the_kernel_is_up_to_date() {
     let (cluster, mut agent) = agent_in_cluster();
     let mut other = ready(&cluster, 2);
     let barrier = cluster.begin_barrier();
@@ -124,7 +124,7 @@ fn a_barrier_is_answered_with_reasons_when_the_kernel_refuses() {
 }
 
 #[test]
-fn pods_of_a_deleted_network_are_shut_until_it_is_back() {
+fn pods_of_a_deleted_network_are_down_until_it_is_recreated() {
     let (cluster, mut agent) = agent_in_cluster();
     let web = agent.add("web");
     agent.settle();

@@ -1,4 +1,4 @@
-//! Containers of Docker and podman: what comes before their ADD and after it, and what nobody tells.
+//! Tests of Docker and podman containers: the steps before and after their ADD, and containers that end without a DEL.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ fn container(runtime: Runtime, awaits_labels: bool) -> Option<Container> {
     Some(Container { awaits_labels, ..Container::new(runtime) })
 }
 
-/// What Docker's driver calls a container's interface, which is its name on the node.
+/// Returns the attachment key that the Docker driver uses, which contains the interface's initial name on the node.
 fn docker_key(container: &str) -> AttachmentKey {
     let interface = format!("td-{container}").parse().unwrap();
     AttachmentKey { container: container.parse().unwrap(), interface }
@@ -35,7 +35,7 @@ fn reserve(agent: &mut TestAgent, pool: &str) -> Result<InterfaceAddress, Failur
     answer.get().expect("it was answered")
 }
 
-/// What Docker asks for, which makes a container's namespace later.
+/// Returns an ADD request as the Docker driver sends it. Docker creates the container's network namespace only later.
 fn asked(agent: &TestAgent, container: &str, address: InterfaceAddress) -> Add {
     Add {
         key: docker_key(container),
@@ -62,7 +62,7 @@ fn join(agent: &mut TestAgent, container: &str, address: InterfaceAddress) -> Ad
     added.ok()
 }
 
-/// The runtime tells of a container.
+/// Sends the container's name and labels to the agent, as the runtime's watcher does.
 fn describe(agent: &mut TestAgent, key: AttachmentKey) {
     let about = Description {
         pod: format!("default/{}", key.container).parse().unwrap(),
@@ -85,7 +85,7 @@ fn an_interface_is_made_on_the_node_and_finished_where_docker_has_moved_it() {
     let added = join(&mut agent, "web", address);
     assert_eq!(added.ips[0].address, address);
     assert_eq!(added.container.name, docker_key("web").interface);
-    // Too early: there is no namespace yet.
+    // This description comes too early: the container's network namespace does not exist yet.
     describe(&mut agent, docker_key("web"));
     assert!(agent.host_link("web").unwrap().up);
     agent.kernel.move_link(&added.container.name, "web", &eth0());
@@ -125,7 +125,7 @@ fn a_restart_between_any_two_steps_of_docker_changes_nothing() {
 }
 
 #[test]
-fn a_link_that_is_deleted_comes_back_in_the_container() {
+fn a_deleted_link_is_recreated_in_the_container() {
     let mut agent = agent();
     let address = reserve(&mut agent, POOL).unwrap();
     let added = join(&mut agent, "web", address);
@@ -137,7 +137,7 @@ fn a_link_that_is_deleted_comes_back_in_the_container() {
 }
 
 #[test]
-fn until_its_labels_are_known_a_container_has_a_link_and_no_way() {
+fn a_container_has_a_link_but_no_route_until_its_labels_are_known() {
     let (cluster, mut agent) = agent_in_cluster();
     let web = agent.add_with("web", |add| add.container = container(Runtime::Podman, true));
     agent.settle();
@@ -147,7 +147,7 @@ fn until_its_labels_are_known_a_container_has_a_link_and_no_way() {
     assert!(agent.kernel.pod_rows("web").link(&eth0()).unwrap().up);
     assert_eq!(route(&agent.kernel.rows(), to_pod), None);
     assert!(cluster.endpoints_of(&agent.id()).is_empty());
-    // Neither a restart nor a repair opens it.
+    // Neither an agent restart nor a repair of the link adds the route to the container.
     agent.restart();
     agent.settle();
     agent.kernel.delete_link(&agent.host_link("web").unwrap().name);
@@ -160,7 +160,7 @@ fn until_its_labels_are_known_a_container_has_a_link_and_no_way() {
 }
 
 #[test]
-fn a_reserved_address_is_given_once_and_is_free_if_nobody_comes_for_it() {
+fn a_reserved_address_is_unique_and_expires_if_unused() {
     let cluster = MemoryCluster::default();
     let pool = "10.99.0.0/28";
     cluster.apply(&NETWORK.replace("canal", &format!("canal, pools: [{{cidr: {pool}, blockSize: 29}}]")));
@@ -196,7 +196,7 @@ fn a_port_of_another_container_is_refused_at_once() {
     publish("web", "first").ok();
     let refused = publish("other", "other").get().expect("it was answered").unwrap_err().message;
     assert!(refused.contains("port 8080/tcp of this node is already mapped to pod default/web"), "{refused}");
-    // Docker has started it again, and could not delete its last interface.
+    // Docker has restarted the container, and failed to delete its previous interface.
     let again = publish("web", "second");
     assert!(again.get().is_none(), "it waits for its port");
     agent.request(|reply| Event::Pod(PodRequest::Del { key: docker_key("first"), reply }));
@@ -210,30 +210,30 @@ fn a_range_that_is_no_pool_is_refused_at_once() {
     assert_eq!(reserve(&mut agent, "10.9.0.0/16").unwrap_err().code, FailureCode::Invalid);
 }
 
-/// An interface of CNI stays, and is reported: its runtime deletes it.
+/// CNI interfaces, in contrast, are kept and reported, because their runtime will send a DEL.
 #[test]
-fn a_container_that_ended_without_a_word_is_released() {
+fn a_container_that_ended_without_a_del_is_released() {
     let (cluster, mut agent) = agent_in_cluster();
-    for is_away in [false, true] {
+    for is_agent_down in [false, true] {
         agent.add_with("web", |add| add.container = container(Runtime::Podman, false));
         agent.settle();
         assert_eq!(agent.status().endpoints, 1);
-        if is_away {
+        if is_agent_down {
             agent.kill();
         }
         agent.kernel.delete_netns("web");
-        if is_away {
+        if is_agent_down {
             agent.restart();
         }
         agent.settle();
         agent.wait(1);
-        assert_eq!(agent.status().endpoints, 0, "{is_away}");
+        assert_eq!(agent.status().endpoints, 0, "{is_agent_down}");
         assert_eq!(agent.reasons(), Vec::<String>::new());
         assert!(cluster.endpoints_of(&agent.id()).is_empty());
     }
 }
 
-/// A DEL that fails is repeated by runtimes of CNI only.
+/// Only CNI runtimes retry a failed DEL, so for podman the agent must retry it.
 #[test]
 fn a_del_of_podman_that_the_kernel_refuses_is_done_later() {
     let (cluster, mut agent) = agent_in_cluster();
@@ -251,7 +251,7 @@ fn a_del_of_podman_that_the_kernel_refuses_is_done_later() {
 }
 
 #[test]
-fn a_person_is_told_what_is_wrong_with_runtimes() {
+fn status_reports_problems_with_runtimes() {
     let mut agent = agent();
     let codes = |agent: &mut TestAgent| {
         let conditions = agent.status().conditions.into_iter();
@@ -264,7 +264,7 @@ fn a_person_is_told_what_is_wrong_with_runtimes() {
     let docker = DockerStatus {
         failure: Some("it refuses".into()),
         network: Some("Docker's network tartan is another driver's".into()),
-        stayed_down: vec!["db".into()],
+        failed_to_start: vec!["db".into()],
         ..DockerStatus::default()
     };
     let reports = [RuntimeReport::Docker(docker), RuntimeReport::Podman(Some("it refuses".into()))];

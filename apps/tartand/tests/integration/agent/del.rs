@@ -1,4 +1,4 @@
-//! DEL, GC and CHECK.
+//! Tests of the CNI commands DEL, GC and CHECK.
 
 use tartan_api::rpc::FailureCode;
 use tartan_dataplane::Row;
@@ -26,7 +26,7 @@ fn a_del_shuts_the_interface_and_withdraws_it() {
 }
 
 #[test]
-fn a_del_of_what_is_not_there_succeeds() {
+fn a_del_of_an_unknown_container_succeeds() {
     let mut agent = agent();
     let before = rows(&agent);
     let del = agent.del("web");
@@ -35,7 +35,7 @@ fn a_del_of_what_is_not_there_succeeds() {
     assert_eq!(rows(&agent), before);
 }
 
-/// Kubernetes deletes a pod up to five times, the last ones when another pod may have its name and its address already.
+/// Kubernetes sends up to five DELs for a pod. By the last one, another pod may have the same name and address.
 #[test]
 fn repeated_dels_leave_the_next_pod_of_that_name_and_address_alone() {
     let (cluster, mut agent) = agent_in_cluster();
@@ -99,7 +99,7 @@ fn a_del_that_the_kernel_refuses_keeps_the_address() {
 }
 
 #[test]
-fn without_its_journal_the_agent_frees_no_address_and_goes_on_later_by_itself() {
+fn a_del_fails_without_the_journal_and_completes_when_it_is_back() {
     let (cluster, mut agent) = agent_in_cluster();
     agent.add("web");
     agent.settle();
@@ -117,7 +117,8 @@ fn without_its_journal_the_agent_frees_no_address_and_goes_on_later_by_itself() 
     assert_eq!(agent.status().endpoints, 0);
 }
 
-/// The plugin has answered the runtime and left the DEL for the next agent. The runtime may use the container's id again.
+/// While the agent is down, the plugin reports success and queues the DEL for the next agent. The DEL must run only
+/// once, because the runtime may reuse the container's ID.
 #[test]
 fn a_pod_that_was_deleted_while_no_agent_ran_is_removed_by_the_next_start_only() {
     let (cluster, mut agent) = agent_in_cluster();

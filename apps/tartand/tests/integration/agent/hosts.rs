@@ -1,4 +1,4 @@
-//! A policy about links of nodes gets its rows on the nodes that it is about, and lets them go again.
+//! Tests that a HostEndpoint creates nftables entries only on its own node, and that deleting it removes them.
 
 use tartan_dataplane::Row;
 use tartan_objects::object::{ObjectKey, PolicyObjectKind};
@@ -18,7 +18,7 @@ fn policies(agent: &TestAgent) -> Vec<String> {
 }
 
 #[test]
-fn a_host_endpoint_is_judged_on_its_node_only() {
+fn a_host_endpoint_is_enforced_only_on_its_node() {
     let cluster = MemoryCluster::default();
     cluster.apply(NETWORK);
     let mut agents = [1, 2].map(|number| ready(&cluster, number));
@@ -32,7 +32,7 @@ fn a_host_endpoint_is_judged_on_its_node_only() {
     let has = |start: &str| rows.iter().any(|row| row.starts_with(start));
     assert!(has("policy local ingress dev eth0 ") && has("policy local egress dev eth0 "), "{rows:#?}");
     assert!(has("policy open from 0.0.0.0/0 protocol 6 port 22"), "{rows:#?}");
-    // What pods send and receive is none of the node's.
+    // Host policy does not apply to pod traffic, so an nftables entry exempts the pod's address.
     assert!(has("policy own 10.244."), "{rows:#?}");
     assert_eq!(policies(&agents[1]), [""; 0]);
     cluster.delete(&ObjectKey::global(PolicyObjectKind::HostEndpoint.into(), "edge".parse().unwrap()).into());

@@ -1,4 +1,4 @@
-//! Leaving the cluster.
+//! Tests of leaving the cluster.
 
 use tartan_api::rpc::{FailureCode, Leave};
 use tartan_dataplane::Row;
@@ -7,13 +7,13 @@ use tartand::cluster::Exit;
 
 use super::{agent_in_cluster, assert_connected, assert_gone, ready, rows};
 
-/// What a node that has left keeps: settings, which `tartan uninstall` puts back.
+/// Returns true for sysctls, the only kernel state left after a node leaves. `tartan uninstall` restores them.
 fn is_setting(row: &Row) -> bool {
     matches!(row, Row::Sysctl(_))
 }
 
 #[test]
-fn a_node_that_leaves_takes_everything_with_it() {
+fn leaving_removes_the_nodes_store_entries_and_kernel_state() {
     let (cluster, mut agent) = agent_in_cluster();
     let mut other = ready(&cluster, 2);
     agent.add("web");
@@ -88,7 +88,7 @@ fn without_its_journal_a_node_that_leaves_tries_once_a_second() {
     agent.settle();
     agent.hide_journal();
     let _left = agent.leave(Leave { force: true, ..Leave::default() });
-    // This fails if the agent does not come to rest.
+    // `settle` panics if the agent retries in a busy loop.
     agent.settle();
     assert!(agent.is_running());
     assert!(agent.host_link("web").is_some_and(|link| !link.up), "the pod is shut all the same");

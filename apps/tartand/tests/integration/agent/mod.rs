@@ -1,4 +1,4 @@
-//! The agent, tick by tick, on a kernel and a cluster made of data.
+//! Tests that step the agent's event loop on a simulated kernel and an in-memory cluster.
 
 mod add;
 mod authorizer;
@@ -18,18 +18,17 @@ use tartan_dataplane::{Key, Row, Rows};
 use tartan_model::{Cidr, Family, InterfaceAddress};
 use tartan_sim::{MemoryCluster, TestAgent};
 
-/// Routed pods with policies, so that their interfaces are published.
+/// A network with routed pods and policy enforcement, so that the pods' interfaces are published.
 const NETWORK: &str = "{apiVersion: tartan.dev/v1alpha1, kind: ClusterNetwork, metadata: {name: default}, \
     spec: {preset: canal}}";
 
-/// A cluster with a network.
 fn cluster() -> MemoryCluster {
     let cluster = MemoryCluster::default();
     cluster.apply(NETWORK);
     cluster
 }
 
-/// An agent that has a block of the network and can add pods.
+/// Returns an agent that has claimed a block and can add pods.
 fn agent() -> TestAgent {
     ready(&cluster(), 1)
 }
@@ -40,34 +39,33 @@ fn ready(cluster: &MemoryCluster, number: u16) -> TestAgent {
     agent
 }
 
-/// An agent with its cluster.
 fn agent_in_cluster() -> (MemoryCluster, TestAgent) {
     let cluster = cluster();
     let agent = ready(&cluster, 1);
     (cluster, agent)
 }
 
-/// The rows of the node's kernel, without the epoch of policies, which changes with the pods.
+/// Returns the node's kernel objects as text, except the policy table, whose epoch counter changes whenever pods do.
 fn rows(agent: &TestAgent) -> Vec<String> {
     let rows = agent.kernel.rows();
     let lasting = rows.iter().filter(|row| !matches!(row, Row::Policy(PolicyRow::Table(_))));
     lasting.map(ToString::to_string).collect()
 }
 
-/// The route to a host or a block.
+/// Returns the route to `dst` that has an output link, if there is one.
 fn route(rows: &Rows, dst: Cidr) -> Option<&Row> {
     let is_it = |row: &&Row| matches!(row, Row::Route(route) if route.dst == dst);
-    rows.iter().filter(is_it).find(|row| row.on().next().is_some())
+    rows.iter().filter(is_it).find(|row| row.links().next().is_some())
 }
 
-/// Whether a pod with this address is connected on both sides.
+/// Asserts that the pod's links, address and routes are set up, both on the node and in the pod's namespace.
 #[track_caller]
 fn assert_connected(agent: &TestAgent, pod: &str, address: InterfaceAddress) {
     let link = agent.host_link(pod).expect("the host's end is there");
     assert!(link.up);
     let rows = agent.kernel.rows();
     let to_pod = route(&rows, Cidr::host(address.address())).expect("the node has a route to the pod");
-    assert!(to_pod.on().eq([&link.name]), "{to_pod}");
+    assert!(to_pod.links().eq([&link.name]), "{to_pod}");
     let inside = agent.kernel.pod_rows(pod);
     let interface = "eth0".parse().unwrap();
     assert!(inside.link(&interface).is_some_and(|inside| inside.up && inside.mtu == link.mtu));
@@ -75,7 +73,7 @@ fn assert_connected(agent: &TestAgent, pod: &str, address: InterfaceAddress) {
     assert!(route(&inside, Cidr::everything(Family::Ipv4)).is_some(), "the pod has a default route");
 }
 
-/// Whether nothing of a pod is anywhere.
+/// Asserts that the pod has no link on the node, and that its namespace is empty.
 #[track_caller]
 fn assert_gone(agent: &TestAgent, pod: &str) {
     assert_eq!(agent.host_link(pod), None);

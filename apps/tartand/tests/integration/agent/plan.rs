@@ -1,10 +1,9 @@
-//! What `tartan plan -f` shows before a network is changed.
+//! Tests of the steps that `tartan plan -f` shows for a change to a network.
 
 use tartan_sim::MemoryCluster;
 
 use super::ready;
 
-/// A network of this preset.
 fn network(preset: &str) -> String {
     format!(
         "{{apiVersion: tartan.dev/v1alpha1, kind: ClusterNetwork, metadata: {{name: default}}, \

@@ -1,4 +1,5 @@
-//! Labels of podman's containers: those of options come with the ADD, and the agent asks podman for the others.
+//! Tests of the labels of podman containers. Labels from network options arrive with the ADD, and the agent queries
+//! podman for the rest.
 
 use std::os::fd::AsFd;
 use std::path::PathBuf;
@@ -21,14 +22,12 @@ use super::agent_in_cluster;
 use crate::docker::engine::FakeDocker;
 use crate::learned_routes::EmptyCluster;
 
-/// The question for the container's details.
+/// The API path for inspecting the container.
 const DETAILS: &str = "/v4.0.0/libpod/containers/c1/json";
-/// The time between two ticks.
 const TICK: Duration = Duration::from_millis(1);
-/// Longer than anything may take.
-const TOO_LONG: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// An agent with its socket.
+/// An agent that serves its unix socket.
 struct Site {
     agent: TestAgent,
     cluster: MemoryCluster,
@@ -64,12 +63,12 @@ impl Site {
         thread::sleep(TICK);
     }
 
-    /// Ticks until something is so.
+    /// Runs the agent until `condition` is true, and panics after [`TIMEOUT`].
     #[track_caller]
-    fn until(&mut self, what: &str, is_so: impl Fn(&Site) -> bool) {
+    fn until(&mut self, what: &str, condition: impl Fn(&Site) -> bool) {
         let start = Instant::now();
-        while !is_so(self) {
-            assert!(start.elapsed() < TOO_LONG, "not within {TOO_LONG:?}: {what}");
+        while !condition(self) {
+            assert!(start.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}");
             self.tick();
         }
     }
@@ -84,7 +83,7 @@ impl Site {
         let request = Request::Add(attachment.add(&path.to_string_lossy()).unwrap());
         let (netns, socket) = (self.agent.kernel.open_netns("web"), self.folder.path().join("tartand.sock"));
         let answer = thread::scope(|scope| {
-            let call = scope.spawn(|| tartan_rpc::call(&socket, &request, Some(netns.as_fd()), TOO_LONG));
+            let call = scope.spawn(|| tartan_rpc::call(&socket, &request, Some(netns.as_fd()), TIMEOUT));
             while !call.is_finished() {
                 self.tick();
             }
@@ -93,7 +92,7 @@ impl Site {
         assert!(matches!(answer, Answer::Ok(_)), "{answer:?}");
     }
 
-    /// The labels of each container that is open, as the policies of other nodes know them.
+    /// Returns the labels of each published container, as other nodes' policies see them.
     fn labels(&self) -> Vec<Value> {
         let published = self.cluster.published_by(&self.agent.id());
         published.iter().map(|published| json!(published.labels)).collect()
@@ -101,11 +100,11 @@ impl Site {
 }
 
 #[test]
-fn a_container_is_shut_until_podman_tells_its_labels() {
+fn a_container_is_not_published_until_podman_returns_its_labels() {
     let folder = tempfile::tempdir().unwrap();
-    // podman's API is made like Docker's.
+    // podman's API is similar enough to Docker's to use the same fake.
     let podman = FakeDocker::start(folder.path());
-    podman.answer(DETAILS, json!({"Config": {"Labels": {"app": "web", "tier": "back"}}}));
+    podman.set_response(DETAILS, json!({"Config": {"Labels": {"app": "web", "tier": "back"}}}));
     podman.set_held(DETAILS, true);
     let mut site = Site::start(folder, podman.socket.clone());
     site.add();
@@ -118,7 +117,7 @@ fn a_container_is_shut_until_podman_tells_its_labels() {
 }
 
 #[test]
-fn without_podmans_socket_a_container_is_open_at_once_with_the_labels_of_its_options() {
+fn without_podmans_socket_a_container_is_published_with_its_option_labels() {
     let folder = tempfile::tempdir().unwrap();
     let absent = folder.path().join("podman.sock");
     let mut site = Site::start(folder, absent);

@@ -1,4 +1,4 @@
-//! Changes of the kernel that the agent did not make.
+//! Tests that the agent repairs or reports kernel changes that it did not make.
 
 use tartan_api::rpc::FailureCode;
 use tartan_dataplane::Row;
@@ -51,7 +51,7 @@ fn after_lost_notifications_the_kernel_is_read_again() {
 }
 
 #[test]
-fn routes_that_went_silently_with_an_address_are_made_again() {
+fn routes_removed_silently_with_an_address_are_restored() {
     let (cluster, mut agent) = agent_in_cluster();
     let _other = ready(&cluster, 2);
     agent.settle();
@@ -110,7 +110,7 @@ fn a_link_that_cannot_be_made_again_is_tried_once_a_second() {
     let link = agent.host_link("web").unwrap();
     agent.kernel.refuse("link");
     agent.kernel.delete_link(&link.name);
-    // This fails if the agent does not come to rest.
+    // `settle` panics if the agent retries in a busy loop.
     agent.settle();
     assert_eq!(agent.host_link("web"), None);
     assert_eq!(agent.reasons(), ["PodInterfaceIncomplete"]);
@@ -126,7 +126,7 @@ fn a_kernel_that_cannot_be_read_is_tried_once_a_second_although_a_pod_waits() {
     agent.kernel.lose_notifications();
     agent.kernel.set_readable(false);
     let web = agent.add("web");
-    // This fails if the agent does not come to rest.
+    // `settle` panics if the agent retries in a busy loop.
     agent.settle();
     assert!(web.get().is_some_and(|answer| answer.is_err()));
     agent.kernel.accept();
@@ -147,7 +147,7 @@ fn a_missing_bridge_filter_is_reported() {
     assert_eq!(agent.reasons(), Vec::<String>::new());
     agent.kernel.unload_bridge_filter();
     assert_eq!(agent.reasons(), ["BridgeFilterMissing"]);
-    // Without policy only Services need it.
+    // Without policy, only Services need the bridge filter, so its absence is just a warning.
     cluster.apply(&super::NETWORK.replace("preset: canal", "preset: flannel"));
     agent.settle();
     assert_eq!(agent.reasons(), Vec::<String>::new());

@@ -1,4 +1,4 @@
-//! What an agent finds that was killed in the middle of something.
+//! Tests of how the agent recovers after it was killed in the middle of an operation.
 
 use tartan_api::rpc::FailureCode;
 
@@ -41,9 +41,9 @@ fn an_add_that_the_last_agent_did_not_finish_is_undone() {
     assert_connected(&agent, "web", web.ok().ips[0].address);
 }
 
-/// The runtime was not answered, so it deletes the pod again. Until then the pod works.
+/// The runtime got no reply, so it sends the DEL again. Until then the pod keeps working.
 #[test]
-fn a_del_that_the_last_agent_did_not_finish_is_to_be_repeated() {
+fn an_interrupted_del_must_be_repeated_by_the_runtime() {
     let mut agent = agent();
     let web = agent.add("web");
     agent.tick();
@@ -65,9 +65,9 @@ fn a_del_that_the_last_agent_did_not_finish_is_to_be_repeated() {
     assert_eq!(check.code(), FailureCode::NotFound);
 }
 
-/// Nothing else tells which container has which interface.
+/// Only the agent's database records which container has which interface, so the user must recreate the pods.
 #[test]
-fn pods_whose_records_are_lost_are_named() {
+fn pods_whose_records_are_lost_are_reported() {
     let mut agent = agent();
     agent.add("web");
     agent.settle();

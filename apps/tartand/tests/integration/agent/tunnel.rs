@@ -1,4 +1,4 @@
-//! The sleeve and encryption: what the agent orders, and what it puts into the kernel.
+//! Tests of how the agent configures the tunnel thread and the kernel for the sleeve (userspace tunnel) and encryption.
 
 use tartan_dataplane::{Key, Link, LinkKind, Row, XfrmKey};
 use tartan_decide::PathState;
@@ -9,7 +9,7 @@ use tartand::tunnel::{PeerStatus, TunnelEvent, TunnelStatus};
 
 use super::route;
 
-/// Two nodes in a network that is like this, whose sleeves run.
+/// Returns two nodes with running userspace tunnels, in a network with this `spec`.
 fn nodes(spec: &str) -> (MemoryCluster, [TestAgent; 2]) {
     let cluster = MemoryCluster::default();
     apply(&cluster, spec);
@@ -26,7 +26,7 @@ fn apply(cluster: &MemoryCluster, spec: &str) {
     ));
 }
 
-/// The device is there, and the agent knows it.
+/// Simulates the tunnel's start: creates its TUN device and reports its status to the agent.
 fn run_sleeve(node: &mut TestAgent) {
     add_device(node);
     report_end(node);
@@ -59,15 +59,15 @@ fn settle(nodes: &mut [TestAgent; 2]) {
     }
 }
 
-/// The link by which a node's packets leave for the other's pods.
-fn way(cluster: &MemoryCluster, nodes: &[TestAgent; 2]) -> String {
+/// Returns the name of the link through which the first node routes to the second node's pods.
+fn egress_link(cluster: &MemoryCluster, nodes: &[TestAgent; 2]) -> String {
     let block = cluster.blocks_of(&nodes[1].id())[0];
     let rows = nodes[0].kernel.rows();
     let route = route(&rows, block).expect("a route leads to the other node");
-    route.on().next().expect("by a link").to_string()
+    route.links().next().expect("by a link").to_string()
 }
 
-/// What two nodes agree on, by keys of this number.
+/// Returns the result of a key exchange with `peer`. `number` determines the revision and the SPIs.
 fn agreed(peer: NodeId, number: u32) -> Protection {
     let keys = |spi| DirectionKeys { spi, sleeve: [1; 36], esp: [2; 36] };
     let (send, receive) = (keys(1000 * number), keys(1000 * number + 1));
@@ -77,7 +77,7 @@ fn agreed(peer: NodeId, number: u32) -> Protection {
     Protection { revision: number.into(), send: Some(agreement), ..Protection::default() }
 }
 
-/// The SPIs that the kernel has keys for.
+/// Returns the sorted SPIs of the kernel's IPsec states.
 fn spis(node: &TestAgent) -> Vec<u32> {
     let rows = node.kernel.rows();
     let spi = |row: &Row| match row.key() {
@@ -92,7 +92,7 @@ fn spis(node: &TestAgent) -> Vec<u32> {
 #[test]
 fn the_sleeve_runs_as_long_as_a_network_uses_it() {
     let (cluster, mut nodes) = nodes("paths: [sleeve]");
-    assert_eq!(way(&cluster, &nodes), "tartan-sl");
+    assert_eq!(egress_link(&cluster, &nodes), "tartan-sl");
     let setup = nodes[0].tunnel().setup().expect("the sleeve is wanted");
     let peer = &setup.peers[&nodes[1].id()];
     assert_eq!(peer.address, "192.168.0.2:8473".parse().unwrap());
@@ -100,7 +100,7 @@ fn the_sleeve_runs_as_long_as_a_network_uses_it() {
 
     apply(&cluster, "paths: [vxlan]");
     settle(&mut nodes);
-    assert_eq!(way(&cluster, &nodes), "tartan.1");
+    assert_eq!(egress_link(&cluster, &nodes), "tartan.1");
     assert!(nodes[0].tunnel().setup().is_some(), "the other node may learn it later");
     nodes[0].wait(16);
     assert_eq!(nodes[0].tunnel().setup(), None);
@@ -110,7 +110,7 @@ fn the_sleeve_runs_as_long_as_a_network_uses_it() {
 }
 
 #[test]
-fn the_device_stays_until_the_agent_hears_that_the_sleeve_runs() {
+fn the_device_is_kept_before_the_sleeve_reports_its_status() {
     let cluster = MemoryCluster::default();
     apply(&cluster, "paths: [sleeve]");
     let mut node = TestAgent::start(&cluster, 1);
@@ -128,7 +128,7 @@ fn a_peer_that_is_silent_in_the_sleeve_keeps_its_route() {
     let (peer, status) = (nodes[1].id(), PeerStatus { path, ..PeerStatus::default() });
     nodes[0].report_tunnel(TunnelEvent::Peer(peer, status));
     settle(&mut nodes);
-    assert_eq!(way(&cluster, &nodes), "tartan-sl", "there is no other way");
+    assert_eq!(egress_link(&cluster, &nodes), "tartan-sl", "there is no other way");
 }
 
 #[test]
@@ -143,13 +143,13 @@ fn the_kernel_gets_the_keys_that_nodes_agree_on() {
     };
     assert_eq!(agree(&mut nodes[0], 1).last(), Some(&(peer, 1)));
     assert_eq!(spis(&nodes[0]), [1000, 1001]);
-    // Packets that were sealed by the old keys may be on their way.
+    // The old receive key is kept for a while, because packets encrypted with it may still be in flight.
     assert_eq!(agree(&mut nodes[0], 2).last(), Some(&(peer, 2)));
     assert_eq!(spis(&nodes[0]), [1001, 2000, 2001]);
     nodes[0].wait(11);
     assert_eq!(spis(&nodes[0]), [2000, 2001]);
 
-    // The next agent does not know the keys, and goes on with those that the kernel has.
+    // A restarted agent does not know the keys, and keeps using the IPsec states in the kernel.
     nodes[0].restart();
     report_end(&mut nodes[0]);
     settle(&mut nodes);
@@ -162,28 +162,28 @@ fn the_kernel_gets_the_keys_that_nodes_agree_on() {
 }
 
 #[test]
-fn people_hear_why_encrypted_packets_take_the_sleeve() {
+fn status_explains_why_encrypted_packets_use_the_sleeve() {
     let (_cluster, mut nodes) = nodes("paths: [vxlan], encryption: preferred");
     let peer = nodes[1].id();
-    let mut is_told = |number, esp_window| {
+    let mut is_reported = |number, esp_window| {
         let mut protection = agreed(peer, number);
         protection.send.iter_mut().for_each(|send| send.esp_window = esp_window);
         nodes[0].report_tunnel(TunnelEvent::Peer(peer, PeerStatus { protection, ..PeerStatus::default() }));
         nodes[0].settle();
         let conditions = nodes[0].status().conditions;
-        let told = conditions.iter().find(|condition| condition.code == "IpsecUnusable");
-        told.is_some_and(|condition| {
+        let reported = conditions.iter().find(|condition| condition.code == "IpsecUnusable");
+        reported.is_some_and(|condition| {
             condition.message.contains("n2 use the sleeve")
                 && condition.message.contains("stop while an agent restarts")
         })
     };
-    assert!(is_told(1, None), "a kernel has no ESP");
-    assert!(!is_told(2, Some(4096)));
+    assert!(is_reported(1, None), "a kernel has no ESP");
+    assert!(!is_reported(2, Some(4096)));
 }
 
-/// Packets to it are dropped until then.
+/// Until the keys exist, packets to the peer are dropped.
 #[test]
-fn a_peer_is_up_once_there_are_the_keys_that_it_needs() {
+fn a_peer_is_up_once_its_required_keys_exist() {
     let (_cluster, mut nodes) = nodes("paths: [vxlan], encryption: required");
     assert_eq!(nodes[0].status().peers.up, 0);
     let status = PeerStatus { protection: agreed(nodes[1].id(), 1), ..PeerStatus::default() };
@@ -192,9 +192,9 @@ fn a_peer_is_up_once_there_are_the_keys_that_it_needs() {
     assert_eq!(nodes[0].status().peers.up, 1);
 }
 
-/// Peers send plain packets as soon as the threads have told them.
+/// Peers send unencrypted packets as soon as the tunnel thread notifies them, so the kernel must accept those first.
 #[test]
-fn encryption_ends_once_the_kernel_takes_plain_packets() {
+fn encryption_is_relaxed_only_after_the_kernel_accepts_plaintext() {
     let (cluster, mut nodes) = nodes("paths: [vxlan, sleeve], encryption: required");
     let encryption = |nodes: &[TestAgent; 2]| nodes[0].tunnel().setup().map(|setup| setup.encryption);
     assert_eq!(encryption(&nodes), Some(Encryption::Required));
@@ -210,11 +210,11 @@ fn encryption_ends_once_the_kernel_takes_plain_packets() {
     assert_eq!(encryption(&nodes), Some(Encryption::Off));
 }
 
-/// Behind the route to a peer stands one that drops what must not leave unencrypted.
+/// Each route to a peer is backed by a lower-priority route that drops packets, so that none leave unencrypted.
 #[test]
-fn the_nodes_own_routes_are_not_reported_as_those_of_others() {
+fn the_nodes_own_routes_are_not_reported_as_foreign() {
     let (cluster, mut nodes) = nodes("paths: [vxlan], encryption: required");
-    assert_eq!(way(&cluster, &nodes), "tartan.1");
+    assert_eq!(egress_link(&cluster, &nodes), "tartan.1");
     let conditions = nodes[0].status().conditions;
     assert!(conditions.iter().all(|condition| condition.code != "OtherRouteWins"), "{conditions:?}");
 }

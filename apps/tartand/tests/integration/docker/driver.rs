@@ -1,4 +1,4 @@
-//! What dockerd asks the drivers, as recorded with Docker 20.10 and 26, and what they answer.
+//! Tests of the network and IPAM drivers, with dockerd's requests as recorded from Docker 20.10 and 26.
 
 use std::net::TcpListener;
 use std::thread;
@@ -9,8 +9,8 @@ use tartan_docs::root;
 
 use super::{DB, NETWORK, POOL, Site, WEB, call};
 
-/// dockerd gives a container up after this time.
-const GIVEN_UP: Duration = Duration::from_secs(15);
+/// Time after which dockerd gives up on starting a container.
+const DOCKERD_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[test]
 fn a_container_gets_its_interface_and_loses_it() {
@@ -23,8 +23,8 @@ fn a_container_gets_its_interface_and_loses_it() {
     assert_eq!(site.call("IpamDriver.RequestPool", &pool), given);
     let options = json!({"com.docker.network.enable_ipv6": false, "com.docker.network.generic": {}});
     assert_eq!(site.create_network(&options), json!({}));
-    site.docker.hold(NETWORK, POOL, &[("ep-1", "web", WEB)]);
-    site.docker.list(&[("c1", "web", "created", "", "web")]);
+    site.docker.set_network(NETWORK, POOL, &[("ep-1", "web", WEB)]);
+    site.docker.set_containers(&[("c1", "web", "created", "", "web")]);
 
     let options = json!({"com.docker.network.endpoint.exposedports": [{"Proto": 6, "Port": 80}]});
     let joined = site.join(WEB, &options);
@@ -39,19 +39,19 @@ fn a_container_gets_its_interface_and_loses_it() {
     assert_eq!(site.call("NetworkDriver.EndpointOperInfo", &ids), json!({"Value": {}}));
     assert_eq!(site.call("NetworkDriver.Leave", &ids), json!({}));
     assert!(site.agent.host_link("web").is_some(), "its interface is still inside");
-    // dockerd may repeat itself.
+    // dockerd may send the same request twice.
     for _ in 0..2 {
         assert_eq!(site.call("NetworkDriver.DeleteEndpoint", &ids), json!({}));
         assert!(site.agent.host_link("web").is_none_or(|link| !link.up), "it is shut until it is removed");
     }
 }
 
-/// `--label app=web` and `driver-opt=tartan.tier=front`.
+/// Simulates a container started with `--label app=web` and `driver-opt=tartan.tier=front`.
 #[test]
 fn a_container_has_its_own_labels_and_those_of_its_options() {
     let mut site = Site::start();
-    site.docker.hold(NETWORK, POOL, &[("ep-1", "web", WEB)]);
-    site.docker.list(&[("c1", "web", "created", "", "web")]);
+    site.docker.set_network(NETWORK, POOL, &[("ep-1", "web", WEB)]);
+    site.docker.set_containers(&[("c1", "web", "created", "", "web")]);
     assert!(site.join(WEB, &json!({"tartan.tier": "front"}))["InterfaceName"].is_object());
     site.until("the pod is published", |site| site.cluster.endpoints_of(&site.agent.id()).len() == 1);
     let published = site.cluster.published_by(&site.agent.id()).remove(0);
@@ -65,7 +65,7 @@ fn a_chosen_address_and_mac_are_kept() {
     assert_eq!(site.call("IpamDriver.RequestAddress", &asked), json!({"Address": "10.244.9.9/32"}));
     let interface = json!({"Address": "10.244.9.9/32", "AddressIPv6": "", "MacAddress": "02:42:aa:bb:cc:01"});
     let created = json!({"EndpointID": WEB, "Interface": interface, "Options": {}});
-    // dockerd refuses to be told what it has chosen itself.
+    // dockerd rejects a response that repeats an address or MAC address that dockerd has chosen itself.
     assert_eq!(site.call("NetworkDriver.CreateEndpoint", &created), json!({"Interface": {}}));
     let joined = site.call("NetworkDriver.Join", &site.join_request(WEB));
     assert!(joined["InterfaceName"].is_object(), "{joined}");
@@ -78,7 +78,7 @@ fn free_ports_are_chosen_once_for_each_container() {
     for endpoint in [WEB, DB, &third] {
         assert!(site.join(endpoint, &json!({}))["InterfaceName"].is_object());
     }
-    // Ports that no program of this machine should have: those are passed over.
+    // The driver skips ports that are in use, so this test needs ports that no program on this machine uses.
     assert_eq!([WEB, DB].map(|endpoint| site.publish(endpoint, 27_413, 27_414)), [json!({}), json!({})]);
     let refused = site.publish(&third, 27_413, 27_414);
     assert_eq!(refused["Err"], "ports 27413 to 27414 are all in use; choose other ports");
@@ -90,7 +90,7 @@ fn a_published_port_is_held_until_docker_revokes_it() {
     const PORT: u16 = 27_415;
     let bind = || TcpListener::bind(("127.0.0.1", PORT));
     let mut site = Site::start();
-    site.docker.hold(NETWORK, POOL, &[("c1", "web", WEB)]);
+    site.docker.set_network(NETWORK, POOL, &[("c1", "web", WEB)]);
     site.join(WEB, &json!({}));
     let other = bind().unwrap();
     assert!(site.publish(WEB, PORT, PORT)["Err"].as_str().unwrap().contains("already in use"));
@@ -117,7 +117,7 @@ fn a_published_port_is_held_until_docker_revokes_it() {
 fn a_second_network_of_one_pool_is_refused() {
     let mut site = Site::start();
     site.until("the network is made", |site| !site.docker.created().is_empty());
-    site.docker.hold(DB, POOL, &[]);
+    site.docker.set_network(DB, POOL, &[]);
     let before = site.comparisons();
     site.docker.report("start");
     site.until("the watcher has finished", |site| site.comparisons() > before);
@@ -131,7 +131,7 @@ fn an_internal_network_has_no_gateway_also_after_a_restart() {
     assert_eq!(site.create_network(&json!({"com.docker.network.internal": true})), json!({}));
     site.agent.restart();
     site.start_containers();
-    // Docker does not answer while it starts the containers that have a restart policy.
+    // Docker's API does not respond while it starts the containers that have a restart policy.
     site.docker.set_hanging(true);
     let joined = site.join(WEB, &json!({}));
     assert_eq!((&joined["Gateway"], &joined["DisableGatewayService"]), (&Value::Null, &json!(true)));
@@ -145,7 +145,7 @@ fn only_new_networks_offer_a_second_gateway() {
             site.create_network(&json!({}));
         }
         assert_eq!(site.join(WEB, &json!({}))["Gateway"], "169.254.1.1");
-        // The first 12 digits name the sandbox, so this is the same container.
+        // The first 12 digits determine the sandbox, so this endpoint belongs to the same container.
         let second = format!("{}{}", &WEB[..12], &DB[12..]);
         assert_eq!(site.join(&second, &json!({}))["Gateway"], gateway);
     }
@@ -202,7 +202,7 @@ fn refusals_say_what_to_do() {
     }
 }
 
-/// dockerd gives containers up whose driver is not there when it starts.
+/// If the driver is missing when dockerd starts, dockerd gives up on starting that driver's containers.
 #[test]
 fn docker_starts_after_the_agent_is_ready() {
     let unit = std::fs::read_to_string(root().join("deploy/systemd/tartand.service")).unwrap();
@@ -211,9 +211,9 @@ fn docker_starts_after_the_agent_is_ready() {
     assert!(unit.lines().any(|line| line == "Type=notify"), "{unit}");
 }
 
-/// As at an upgrade: dockerd repeats a call that was cut off, but without its body.
+/// The agent restarts between two calls, as in an upgrade. dockerd retries an interrupted call, but without its body.
 #[test]
-fn a_restarted_agent_says_so() {
+fn a_join_after_an_agent_restart_fails_with_an_explanation() {
     let mut site = Site::start();
     let created = json!({"EndpointID": WEB, "Interface": {"Address": "10.244.9.9/32"}, "Options": {}});
     site.call("NetworkDriver.CreateEndpoint", &created);
@@ -224,7 +224,7 @@ fn a_restarted_agent_says_so() {
     assert_eq!(refused, json!({"Err": expected}));
 }
 
-/// Neither Docker's API nor the agent's event loop answers.
+/// Neither Docker's API nor the agent's event loop responds in this test.
 #[test]
 fn a_call_ends_before_docker_gives_up() {
     let mut site = Site::start();
@@ -244,16 +244,16 @@ fn a_call_ends_before_docker_gives_up() {
             scope.spawn(move || {
                 let start = Instant::now();
                 let answer = call(plugin, method, request);
-                assert!(start.elapsed() < GIVEN_UP, "{method} took {:?}", start.elapsed());
+                assert!(start.elapsed() < DOCKERD_TIMEOUT, "{method} took {:?}", start.elapsed());
                 assert!(answer["Err"].is_string() || answer["Error"].is_string(), "{method}: {answer}");
             });
         }
     });
-    // What nobody waits for any more is not begun.
+    // The agent does not start requests whose callers have timed out.
     (0..100).for_each(|_| site.tick());
     assert!(site.cluster.endpoints_of(&site.agent.id()).is_empty());
-    // Docker does not answer while it starts itself, but its containers start.
+    // Docker's API does not respond while dockerd starts, but containers must still be able to join.
     let start = Instant::now();
     assert!(site.join(WEB, &json!({}))["InterfaceName"].is_object());
-    assert!(start.elapsed() < GIVEN_UP);
+    assert!(start.elapsed() < DOCKERD_TIMEOUT);
 }

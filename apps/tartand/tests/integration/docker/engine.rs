@@ -1,4 +1,4 @@
-//! Docker's API with prepared answers, on a socket of the test's own folder.
+//! A fake Docker API with canned responses, on a unix socket in the test's temporary directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -10,11 +10,10 @@ use std::thread::spawn;
 
 use serde_json::{Value, json};
 
-/// The paths of the two lists that the agent asks for.
+/// The API paths with which the agent lists networks and containers.
 pub(crate) const NETWORKS: &str = "/networks?filters=%7B%22driver%22%3A%5B%22tartan%22%5D%7D";
 pub(crate) const CONTAINERS: &str = "/containers/json?all=1";
 
-/// A daemon that runs from the beginning.
 pub(crate) struct FakeDocker {
     pub(crate) socket: PathBuf,
     shared: Arc<Shared>,
@@ -29,9 +28,9 @@ struct Shared {
 #[derive(Default)]
 struct State {
     answers: BTreeMap<String, Value>,
-    /// Paths whose answers wait.
+    /// The paths whose responses are delayed until the test releases them.
     held: BTreeSet<String>,
-    /// No new question is answered.
+    /// True if all new requests block.
     hangs: bool,
     asked: Vec<String>,
     created: Vec<Value>,
@@ -55,8 +54,8 @@ impl FakeDocker {
                 spawn(move || serve(&shared, stream.unwrap()));
             }
         });
-        docker.answer(NETWORKS, json!([]));
-        docker.answer(CONTAINERS, json!([]));
+        docker.set_response(NETWORKS, json!([]));
+        docker.set_response(CONTAINERS, json!([]));
         docker.write_pid();
         docker
     }
@@ -65,13 +64,13 @@ impl FakeDocker {
         fs::write(self.socket.with_extension("pid"), "1").unwrap();
     }
 
-    /// Has a question answered like this from now on; others are refused with status 404.
-    pub(crate) fn answer(&self, path: &str, answer: Value) {
+    /// Sets the response for a path. A GET of a path without a response returns status 404.
+    pub(crate) fn set_response(&self, path: &str, answer: Value) {
         self.shared.state().answers.insert(path.into(), answer);
     }
 
-    /// Has one network, and these containers with an endpoint on it: id, name and endpoint of each.
-    pub(crate) fn hold(&self, network: &str, subnet: &str, containers: &[(&str, &str, &str)]) {
+    /// Makes the daemon report one network with these containers attached, each given as (ID, name, endpoint ID).
+    pub(crate) fn set_network(&self, network: &str, subnet: &str, containers: &[(&str, &str, &str)]) {
         let held = |(id, name, endpoint): &(&str, &str, &str)| {
             ((*id).to_owned(), json!({"Name": name, "EndpointID": endpoint}))
         };
@@ -79,26 +78,26 @@ impl FakeDocker {
         let ipam = json!({"Driver": "tartan", "Options": null, "Config": [{"Subnet": subnet}]});
         let details =
             json!({"Id": network, "Name": "tartan", "Driver": "tartan", "IPAM": ipam, "Containers": held});
-        self.answer(&format!("/networks/{network}"), details.clone());
-        self.answer(NETWORKS, json!([details]));
+        self.set_response(&format!("/networks/{network}"), details.clone());
+        self.set_response(NETWORKS, json!([details]));
     }
 
-    /// Lists containers, and tells their details: id, name, state, error and label `app` of each.
-    pub(crate) fn list(&self, containers: &[(&str, &str, &str, &str, &str)]) {
+    /// Sets the list of containers and their details, each given as (ID, name, state, error, `app` label).
+    pub(crate) fn set_containers(&self, containers: &[(&str, &str, &str, &str, &str)]) {
         let listed = |(id, name, state, _, app): &(&str, &str, &str, &str, &str)| {
             json!({"Id": id, "Names": [format!("/{name}")], "State": state, "Labels": {"app": app},
                 "NetworkSettings": {"Networks": {"tartan": {"EndpointID": ""}}}})
         };
-        self.answer(CONTAINERS, containers.iter().map(listed).collect());
+        self.set_response(CONTAINERS, containers.iter().map(listed).collect());
         for (id, _, _, error, app) in containers {
             let details = json!({"Id": id, "Config": {"Labels": {"app": app}}, "State": {"Error": error},
                 "HostConfig": {"RestartPolicy": {"Name": "always"}},
                 "NetworkSettings": {"Networks": {"tartan": {"EndpointID": "", "Aliases": null}}}});
-            self.answer(&format!("/containers/{id}/json"), details);
+            self.set_response(&format!("/containers/{id}/json"), details);
         }
     }
 
-    /// Keeps the answer to a path back, or gives it.
+    /// Delays or releases the responses for a path.
     pub(crate) fn set_held(&self, path: &str, is_held: bool) {
         let mut state = self.shared.state();
         if is_held {
@@ -109,18 +108,18 @@ impl FakeDocker {
         self.shared.changed.notify_all();
     }
 
-    /// Answers nothing any more, as while it starts, or answers again.
+    /// Blocks all requests, as dockerd does while it starts, or unblocks them.
     pub(crate) fn set_hanging(&self, hangs: bool) {
         self.shared.state().hangs = hangs;
         self.shared.changed.notify_all();
     }
 
-    /// Reports that something happened to a container.
+    /// Sends a container event to all event streams.
     pub(crate) fn report(&self, action: &str) {
         self.report_about("container", action);
     }
 
-    /// Reports an event about a container or a network.
+    /// Sends an event of type `kind`, such as `container` or `network`, to all event streams.
     pub(crate) fn report_about(&self, kind: &str, action: &str) {
         let event = json!({"Type": kind, "Action": action}).to_string();
         // An agent that has stopped or reconnected may have closed its previous stream by now.
@@ -130,18 +129,18 @@ impl FakeDocker {
             .retain_mut(|stream| write!(stream, "{:x}\r\n{event}\r\n", event.len()).is_ok());
     }
 
-    /// Ends the events, as a daemon that was killed, and starts another daemon.
+    /// Simulates a daemon restart: closes the event streams and rewrites the PID file.
     pub(crate) fn restart(&self) {
         self.shared.state().followers.clear();
         self.write_pid();
     }
 
-    /// How often a path was asked for.
+    /// Returns the number of requests for a path.
     pub(crate) fn count(&self, path: &str) -> usize {
         self.shared.state().asked.iter().filter(|asked| *asked == path).count()
     }
 
-    /// The networks that somebody had it make.
+    /// Returns the bodies of all requests to create a network.
     pub(crate) fn created(&self) -> Vec<Value> {
         self.shared.state().created.clone()
     }
@@ -183,6 +182,6 @@ fn serve(shared: &Shared, mut stream: UnixStream) {
     };
     drop(state);
     let answer = answer.to_string();
-    // Whoever asked may have given up.
+    // Ignore errors, because the client may have timed out.
     let _ = write!(stream, "HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{answer}", answer.len());
 }

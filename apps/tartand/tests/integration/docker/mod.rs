@@ -1,4 +1,4 @@
-//! The agent as Docker's driver, on a kernel and a cluster made of data. Docker's API is made of prepared answers.
+//! Tests of the agent as Docker's driver, with a simulated kernel, an in-memory cluster and a fake Docker API.
 
 mod driver;
 pub(crate) mod engine;
@@ -18,25 +18,23 @@ use tempfile::TempDir;
 
 use engine::FakeDocker;
 
-/// Routed pods with policies, so that labels matter.
+/// A network with routed pods and policy enforcement, so that the containers' labels are published.
 const CLUSTER: &str = "{apiVersion: tartan.dev/v1alpha1, kind: ClusterNetwork, metadata: {name: default}, \
     spec: {preset: canal, pools: [{cidr: 10.244.0.0/16}]}}";
 const POOL: &str = "10.244.0.0/16";
-/// Docker's ids have 64 digits.
+/// Docker's IDs have 64 hex digits.
 const NETWORK: &str = "001c7a3f5e9d2b4c6a8f0e1d3c5b7a9f001c7a3f5e9d2b4c6a8f0e1d3c5b7a9f";
 const WEB: &str = "c92739f05e0d4f2c8e6a3b1f9d7c5e4ac92739f05e0d4f2c8e6a3b1f9d7c5e4a";
 const DB: &str = "d81628e94f1c3e1b7d592a0e8c6b4d39d81628e94f1c3e1b7d592a0e8c6b4d39";
-/// The time between two ticks.
 const TICK: Duration = Duration::from_millis(1);
-/// Longer than anything may take.
-const TOO_LONG: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A node with Docker and an agent.
 struct Site {
     agent: TestAgent,
     cluster: MemoryCluster,
     docker: FakeDocker,
-    /// The driver as dockerd reaches it.
+    /// A client for the driver's socket, which plays the role of dockerd.
     plugin: Engine,
     containers: Option<Containers>,
     folder: TempDir,
@@ -57,7 +55,7 @@ impl Site {
     }
 
     fn start_containers(&mut self) {
-        // Two cannot have the same socket.
+        // Stop the previous instance first, because both would bind the same socket.
         drop(self.containers.take());
         let docker = Some(self.docker.socket.clone());
         let config = ContainerConfig { docker, ..ContainerConfig::default() };
@@ -69,12 +67,12 @@ impl Site {
         self.until("the agent has asked Docker what it runs", |site| site.comparisons() > before);
     }
 
-    /// How often the agent has compared its interfaces with Docker's networks, or is about to.
+    /// Returns how often the agent has listed Docker's networks to compare them with its own interfaces.
     fn comparisons(&self) -> usize {
         self.docker.count(engine::NETWORKS)
     }
 
-    /// The agent goes by the cluster's time, which passes with that of Docker's calls.
+    /// Runs the agent's event loop once, and advances its simulated clock in step with real time.
     fn tick(&mut self) {
         self.cluster.advance(TICK);
         self.cluster.carry_out();
@@ -82,12 +80,12 @@ impl Site {
         thread::sleep(TICK);
     }
 
-    /// Ticks until something is so.
+    /// Runs the agent until `condition` is true, and panics after [`TIMEOUT`].
     #[track_caller]
-    fn until(&mut self, what: &str, is_so: impl Fn(&Site) -> bool) {
+    fn until(&mut self, what: &str, condition: impl Fn(&Site) -> bool) {
         let start = Instant::now();
-        while !is_so(self) {
-            assert!(start.elapsed() < TOO_LONG, "not within {TOO_LONG:?}: {what}");
+        while !condition(self) {
+            assert!(start.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}");
             self.tick();
         }
     }
@@ -105,7 +103,7 @@ impl Site {
         })
     }
 
-    /// Makes a container's interface, and returns the answer to `Join`.
+    /// Creates a container's interface with the same calls as dockerd, and returns the response to `Join`.
     #[track_caller]
     fn join(&mut self, endpoint: &str, options: &Value) -> Value {
         let asked = json!({"PoolID": POOL, "Address": "", "Options": null});
@@ -128,7 +126,7 @@ impl Site {
         )
     }
 
-    /// Makes an endpoint the gateway of a container that publishes one TCP port of a range, and returns the answer.
+    /// Publishes container port 80 on one TCP host port from `first` to `last`, and returns the driver's response.
     #[track_caller]
     fn publish(&mut self, endpoint: &str, first: u16, last: u16) -> Value {
         let port =
@@ -138,22 +136,22 @@ impl Site {
     }
 
     fn join_request(&self, endpoint: &str) -> Value {
-        // dockerd makes the file later.
+        // The file does not exist yet: dockerd creates it after `Join`.
         let sandbox = self.folder.path().join("netns").join(&endpoint[..12]);
         json!({"NetworkID": NETWORK, "EndpointID": endpoint, "SandboxKey": sandbox, "Options": {}})
     }
 
-    /// Ticks until `tartan status` has a condition, or has it no more.
+    /// Runs the agent until `tartan status` shows the condition `code` or, if `is_warned` is false, no longer shows it.
     #[track_caller]
     fn until_warned(&mut self, code: &str, is_warned: bool) {
         let start = Instant::now();
         while self.agent.status().conditions.iter().any(|condition| condition.code == code) != is_warned {
-            assert!(start.elapsed() < TOO_LONG, "{code}: not {is_warned} within {TOO_LONG:?}");
+            assert!(start.elapsed() < TIMEOUT, "{code}: not {is_warned} within {TIMEOUT:?}");
             self.tick();
         }
     }
 }
 
 fn call(plugin: &Engine, method: &str, request: &Value) -> Value {
-    plugin.post(&format!("/{method}"), request, TOO_LONG).unwrap()
+    plugin.post(&format!("/{method}"), request, TIMEOUT).unwrap()
 }

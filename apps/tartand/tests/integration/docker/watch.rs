@@ -1,15 +1,14 @@
-//! What the agent makes good after Docker or the agent itself was away.
+//! Tests of how the agent catches up with Docker after either of them was down.
 
 use serde_json::json;
 
 use super::engine::NETWORKS;
 use super::{DB, NETWORK, POOL, Site, WEB};
 
-/// A node with two containers that run.
 fn site_with_containers() -> Site {
     let mut site = Site::start();
-    site.docker.hold(NETWORK, POOL, &[("c1", "web", WEB), ("c2", "db", DB)]);
-    site.docker.list(&[("c1", "web", "running", "", "web"), ("c2", "db", "running", "", "db")]);
+    site.docker.set_network(NETWORK, POOL, &[("c1", "web", WEB), ("c2", "db", DB)]);
+    site.docker.set_containers(&[("c1", "web", "running", "", "web"), ("c2", "db", "running", "", "db")]);
     for endpoint in [WEB, DB] {
         let joined = site.join(endpoint, &json!({}));
         assert!(joined["InterfaceName"].is_object(), "{joined}");
@@ -21,7 +20,7 @@ fn site_with_containers() -> Site {
 #[test]
 fn containers_that_died_with_the_daemon_are_removed_at_the_next_connection() {
     let mut site = site_with_containers();
-    site.docker.hold(NETWORK, POOL, &[("c1", "web", WEB)]);
+    site.docker.set_network(NETWORK, POOL, &[("c1", "web", WEB)]);
     site.docker.restart();
     site.until("the dead container's interface is gone", |site| site.agent.host_link("db").is_none());
     assert!(site.agent.host_link("web").is_some());
@@ -35,8 +34,8 @@ fn a_container_that_joins_during_a_comparison_stays() {
     site.docker.report("die");
     site.until("the agent compares", |site| site.comparisons() > before);
     assert!(site.join(&late, &json!({}))["InterfaceName"].is_object());
-    // Docker's answer is older than the container, and has no `db` any more.
-    site.docker.hold(NETWORK, POOL, &[("c1", "web", WEB)]);
+    // Docker's response predates the new container, and no longer lists `db`.
+    site.docker.set_network(NETWORK, POOL, &[("c1", "web", WEB)]);
     site.docker.set_held(NETWORKS, false);
     site.until("the comparison has its effect", |site| site.agent.host_link("db").is_none());
     assert!(site.agent.host_link("eeeeeeeeeeee").is_some(), "named by its sandbox until Docker tells more");
@@ -45,11 +44,11 @@ fn a_container_that_joins_during_a_comparison_stays() {
 #[test]
 fn nothing_is_removed_while_an_answer_is_missing() {
     let mut site = site_with_containers();
-    site.docker.answer(&format!("/networks/{NETWORK}"), json!("no network"));
+    site.docker.set_response(&format!("/networks/{NETWORK}"), json!("no network"));
     site.docker.report("die");
     site.until_warned("DockerUnreachable", true);
     assert!(site.agent.host_link("web").is_some() && site.agent.host_link("db").is_some());
-    site.docker.hold(NETWORK, POOL, &[]);
+    site.docker.set_network(NETWORK, POOL, &[]);
     site.until("Docker answers again", |site| site.agent.host_link("web").is_none());
 }
 
@@ -59,8 +58,8 @@ fn a_container_is_named_once_docker_has_started_it() {
     site.docker.set_hanging(true);
     assert!(site.join(WEB, &json!({}))["InterfaceName"].is_object());
     assert!(site.agent.host_link(&WEB[..12]).is_some(), "named by its sandbox");
-    site.docker.hold(NETWORK, POOL, &[("c1", "web", WEB)]);
-    site.docker.list(&[("c1", "web", "running", "", "web")]);
+    site.docker.set_network(NETWORK, POOL, &[("c1", "web", WEB)]);
+    site.docker.set_containers(&[("c1", "web", "running", "", "web")]);
     site.docker.set_hanging(false);
     site.docker.report("start");
     site.until("it has its name", |site| site.agent.host_link("web").is_some());
@@ -75,7 +74,7 @@ fn the_network_is_made_again_after_a_prune() {
     assert_eq!(network["IPAM"], json!({"Driver": "tartan", "Config": [{"Subnet": POOL}]}));
     site.docker.report_about("network", "destroy");
     site.until("the network is made again", |site| site.docker.created().len() == 2);
-    site.docker.hold(NETWORK, "10.9.0.0/16", &[]);
+    site.docker.set_network(NETWORK, "10.9.0.0/16", &[]);
     site.docker.restart();
     site.until_warned("DockerNetworkDiffers", true);
     assert_eq!(site.docker.created().len(), 2);
@@ -87,23 +86,23 @@ fn networks_that_share_a_pool_are_reported() {
     let ipam = json!({"Driver": "tartan", "Config": [{"Subnet": POOL}]});
     let networks =
         ["tartan", "back"].map(|name| json!({"Id": name, "Name": name, "Driver": "tartan", "IPAM": ipam}));
-    site.docker.answer("/networks/tartan", networks[0].clone());
-    site.docker.answer("/networks/back", networks[1].clone());
-    site.docker.answer(NETWORKS, json!(networks));
+    site.docker.set_response("/networks/tartan", networks[0].clone());
+    site.docker.set_response("/networks/back", networks[1].clone());
+    site.docker.set_response(NETWORKS, json!(networks));
     site.docker.restart();
     site.until_warned("DockerNetworksNotIsolated", true);
 }
 
-/// As `tartan uninstall` does.
+/// `tartan uninstall` tells the agent to stop creating networks before it deletes Docker's network.
 #[test]
-fn a_wrong_network_is_not_replaced_once_none_is_to_be_made() {
+fn a_deleted_network_is_not_recreated_after_creation_is_disabled() {
     let mut site = Site::start();
     site.until("the network is made", |site| !site.docker.created().is_empty());
-    site.docker.hold(NETWORK, "10.9.0.0/16", &[]);
+    site.docker.set_network(NETWORK, "10.9.0.0/16", &[]);
     site.docker.restart();
     site.until_warned("DockerNetworkDiffers", true);
     site.containers.as_ref().unwrap().stop_making_networks();
-    site.docker.answer(NETWORKS, json!([]));
+    site.docker.set_response(NETWORKS, json!([]));
     site.docker.report("destroy");
     site.until_warned("DockerNetworkDiffers", false);
     assert_eq!(site.docker.created().len(), 1);
@@ -112,15 +111,15 @@ fn a_wrong_network_is_not_replaced_once_none_is_to_be_made() {
 #[test]
 fn status_names_containers_that_stayed_down() {
     let mut site = Site::start();
-    site.docker.hold(NETWORK, POOL, &[]);
+    site.docker.set_network(NETWORK, POOL, &[]);
     let error = "plugin \"tartan\" not found";
-    site.docker.list(&[("c1", "web", "exited", error, "web"), ("c2", "db", "exited", "", "db")]);
+    site.docker.set_containers(&[("c1", "web", "exited", error, "web"), ("c2", "db", "exited", "", "db")]);
     site.docker.restart();
     site.until_warned("ContainersStayedDown", true);
     let status = site.agent.status();
     assert!(status.warnings.iter().any(|text| text.contains("docker start web")), "{:?}", status.warnings);
-    site.docker.hold(NETWORK, POOL, &[("c1", "web", WEB)]);
-    site.docker.list(&[("c1", "web", "running", "", "web")]);
+    site.docker.set_network(NETWORK, POOL, &[("c1", "web", WEB)]);
+    site.docker.set_containers(&[("c1", "web", "running", "", "web")]);
     site.docker.report("start");
     site.until_warned("ContainersStayedDown", false);
 }

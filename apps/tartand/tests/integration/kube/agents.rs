@@ -1,4 +1,4 @@
-//! What agents make of what an API server has and says, and of one that is away.
+//! Tests of how agents react to the objects on the API server, and to its outages.
 
 use serde_json::{Value, json};
 use tartan_api::explain::{Explain, Explanation, Verdict};
@@ -28,7 +28,7 @@ fn a_node_without_a_range_claims_a_block_and_gives_it_back_when_it_leaves() {
     assert!(site.get(&tartan("addressblocks"), &other).is_some());
 }
 
-/// The cluster may give a Node its range when pods run there already.
+/// Kubernetes may assign `podCIDRs` to a Node that already runs pods.
 #[test]
 fn a_claimed_block_goes_back_once_the_node_has_a_range_and_no_pod_uses_the_block() {
     let server = start_server();
@@ -54,34 +54,34 @@ fn a_claimed_block_goes_back_once_the_node_has_a_range_and_no_pod_uses_the_block
     node.until(|_| (!is_claimed()).then_some(()));
 }
 
-/// As after an uninstall from the node alone, to which Tartan then came back.
+/// A pod loses its interface if Tartan is uninstalled from one node and then installed again.
 #[test]
-fn a_pod_that_lost_its_interface_is_named_and_its_address_is_not_given_to_another() {
+fn a_pod_that_lost_its_interface_is_reported_and_keeps_its_address() {
     let server = start_server();
     let site = Site::new(server.kubeconfig(), "n".into());
     let status = json!({"phase": "Running", "podIPs": [{"ip": "10.244.1.2"}]});
     let old = json!({"spec": {"nodeName": "n-1"}, "status": status});
     server.put("/api/v1/namespaces/default/pods/old", old);
     let mut node = site.start_node(1, &["10.244.1.0/24"]);
-    let is_named =
+    let is_reported =
         |row: &ConditionRow| row.code == "PodWithoutInterface" && row.message.contains("default/old;");
-    node.until_status(|status| status.healthy && status.conditions.iter().any(is_named));
+    node.until_status(|status| status.healthy && status.conditions.iter().any(is_reported));
     let new = site.create_pod(&node, "new");
     assert_eq!(node.add(&new).ips[0].address.address().to_string(), "10.244.1.3");
     server.delete("/api/v1/namespaces/default/pods/old");
-    node.until_status(|status| !status.conditions.iter().any(is_named));
+    node.until_status(|status| !status.conditions.iter().any(is_reported));
 }
 
 #[test]
-fn a_pool_without_the_ranges_of_the_cluster_is_named_with_them() {
+fn pod_cidrs_outside_the_pool_are_reported() {
     let server = start_server();
     let site = Site::new(server.kubeconfig(), "n".into());
     let mut node = site.start_node(1, &["10.7.1.0/24"]);
-    let is_named = |row: &ConditionRow| {
+    let is_reported = |row: &ConditionRow| {
         let has = |range: &str| row.message.contains(range);
         row.code == "PoolOutsidePodCidrs" && has("10.244.0.0/16") && has("10.7.1.0/24")
     };
-    node.until_status(|status| status.healthy && status.conditions.iter().any(is_named));
+    node.until_status(|status| status.healthy && status.conditions.iter().any(is_reported));
 }
 
 #[test]
@@ -109,8 +109,8 @@ fn a_node_without_an_uplink_names_the_setting_of_the_manifest() {
     let mut node = site.start_node(1, &["10.244.1.0/24"]);
     node.until_status(|status| status.healthy);
     node.remove_uplink();
-    let is_named = |row: &ConditionRow| row.message.ends_with(": tartan manifest --set interface=…");
-    node.until_status(|status| status.conditions.iter().any(is_named));
+    let is_reported = |row: &ConditionRow| row.message.ends_with(": tartan manifest --set interface=…");
+    node.until_status(|status| status.conditions.iter().any(is_reported));
 }
 
 #[test]
@@ -119,13 +119,13 @@ fn a_node_without_a_network_names_the_command_that_creates_one() {
     let site = Site::new(server.kubeconfig(), "n".into());
     server.delete("/apis/tartan.dev/v1alpha1/clusternetworks/default");
     let mut node = site.start_node(1, &["10.244.1.0/24"]);
-    let is_named =
+    let is_reported =
         |row: &ConditionRow| row.code == "NoNetwork" && row.message.contains("create-network --again");
-    node.until_status(|status| status.conditions.iter().any(is_named));
+    node.until_status(|status| status.conditions.iter().any(is_reported));
 }
 
 #[test]
-fn an_outage_changes_nothing_and_is_made_up_for() {
+fn an_outage_leaves_the_kernel_unchanged_and_writes_catch_up() {
     let server = start_server();
     let site = Site::new(server.kubeconfig(), "n".into());
     let mut node = site.start_node(1, &["10.244.1.0/24"]);
@@ -135,11 +135,11 @@ fn an_outage_changes_nothing_and_is_made_up_for() {
     node.until_status(|status| status.healthy);
     let rows = node.rows();
     server.go_away();
-    let is_away = |row: &ConditionRow| row.code == "StoreUnavailable";
-    node.until_status(|status| status.conditions.iter().any(is_away));
+    let is_unavailable = |row: &ConditionRow| row.code == "StoreUnavailable";
+    node.until_status(|status| status.conditions.iter().any(is_unavailable));
     assert_eq!(node.rows(), rows);
     node.del(&pods[0]);
-    // The state from which the watches would go on is forgotten.
+    // Compact the history, so that the watches cannot resume and must list again.
     server.compact();
     server.come_back();
     node.until(|node| site.published(node).filter(|left| *left == [format!("default/{}", pods[1])]));
@@ -147,7 +147,7 @@ fn an_outage_changes_nothing_and_is_made_up_for() {
 }
 
 #[test]
-fn agents_write_again_what_was_deleted_with_the_definitions() {
+fn agents_recreate_objects_that_were_deleted_with_their_crds() {
     let server = start_server();
     let site = Site::new(server.kubeconfig(), "n".into());
     claim_block(&server, 9, "other");
@@ -173,7 +173,7 @@ fn agents_write_again_what_was_deleted_with_the_definitions() {
 }
 
 #[test]
-fn a_policy_that_is_not_understood_isolates_its_pods_and_people_learn_why() {
+fn an_invalid_policy_isolates_its_pods_and_causes_an_event() {
     let server = start_server();
     let site = Site::new(server.kubeconfig(), "n".into());
     let path = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies/web";
@@ -188,7 +188,7 @@ fn a_policy_that_is_not_understood_isolates_its_pods_and_people_learn_why() {
 }
 
 #[test]
-fn nodes_of_flannel_and_agents_find_each_other_while_a_cluster_moves() {
+fn flannel_nodes_and_agents_find_each_other_during_a_migration() {
     let server = start_server();
     let site = Site::new(server.kubeconfig(), "n".into());
     let mut node = site.start_node(1, &["10.244.1.0/24"]);
@@ -210,7 +210,7 @@ fn nodes_of_flannel_and_agents_find_each_other_while_a_cluster_moves() {
     node.until(|node| (!has_route(node)).then_some(()));
 }
 
-/// A cluster has thousands of Services, and changes of their endpoints all the time.
+/// Watching Services is expensive: a cluster can have thousands, and their endpoints change constantly.
 #[test]
 fn services_are_followed_only_where_nodes_announce_them() {
     let server = start_server();
@@ -221,7 +221,7 @@ fn services_are_followed_only_where_nodes_announce_them() {
     let site = Site::new(server.kubeconfig(), "n".into());
     let mut node = site.start_node(1, &["10.244.1.0/24"]);
     node.until_status(|status| status.healthy);
-    // This server has no EndpointSlices.
+    // This server has no EndpointSlices, so the agent watches Endpoints.
     let is_asked = || server.take_requests().contains(&"WATCH /api/v1/endpoints".to_owned());
     assert!(!is_asked());
     let ranges = json!({"serviceClusterIPs": [{"cidr": "10.96.0.0/12"}]});
@@ -230,7 +230,7 @@ fn services_are_followed_only_where_nodes_announce_them() {
 }
 
 #[test]
-fn a_policy_in_both_groups_counts_once_and_leads_to_the_service_that_it_names() {
+fn a_policy_in_both_groups_counts_once_and_service_rules_start_a_watch() {
     let server = start_server();
     let groups = ["/apis/projectcalico.org/v3", "/apis/crd.projectcalico.org/v1"];
     let [new, old] = groups.map(|api| format!("{api}/namespaces/default/networkpolicies"));
@@ -247,7 +247,7 @@ fn a_policy_in_both_groups_counts_once_and_leads_to_the_service_that_it_names() 
     let kind = ObjectKind::Policy(PolicyObjectKind::CalicoNetworkPolicy);
     let policies = node.cluster.get(kind, None).unwrap_or_else(|failure| panic!("{failure}"));
     assert_eq!(policies.iter().map(Object::name).collect::<Vec<_>>(), ["default/web"]);
-    // This server has no EndpointSlices.
+    // This server has no EndpointSlices, so the agent watches Endpoints.
     let is_asked = || server.take_requests().contains(&"WATCH /api/v1/endpoints".to_owned());
     assert!(!is_asked());
     let rule = json!({"action": "Allow", "destination": {"services": {"name": "web"}}});
@@ -256,7 +256,7 @@ fn a_policy_in_both_groups_counts_once_and_leads_to_the_service_that_it_names() 
 }
 
 #[test]
-fn a_service_is_judged_as_the_pods_behind_it() {
+fn explain_evaluates_a_service_as_its_backend_pods() {
     let server = start_server();
     for kind in ["services", "endpoints"] {
         server.define("/api/v1", kind);
@@ -286,17 +286,17 @@ fn a_service_is_judged_as_the_pods_behind_it() {
             http: None,
         };
         match node.ask(Request::Explain(asked)) {
-            Answer::Ok(told) => Ok(serde_json::from_value::<Explanation>(told).unwrap()),
+            Answer::Ok(explanation) => Ok(serde_json::from_value::<Explanation>(explanation).unwrap()),
             Answer::Error(failure) => Err(failure.message),
         }
     };
     serve(5432);
-    let told = explain("10.96.0.7", 80).unwrap();
-    assert_eq!((told.verdict, told.to), (Verdict::Allow, address));
+    let explanation = explain("10.96.0.7", 80).unwrap();
+    assert_eq!((explanation.verdict, explanation.to), (Verdict::Allow, address));
     assert!(
-        told.reason.starts_with("Service default/db forwards to port 5432 of 1 pod: "),
+        explanation.reason.starts_with("Service default/db forwards to port 5432 of 1 pod: "),
         "{}",
-        told.reason
+        explanation.reason
     );
     assert_eq!(explain(&address.to_string(), 80).unwrap().verdict, Verdict::Deny, "past the Service");
     serve(80);
@@ -307,16 +307,19 @@ fn a_service_is_judged_as_the_pods_behind_it() {
     assert_eq!(explain("10.96.0.7", 80).unwrap().verdict, Verdict::Deny, "they share an address");
     server.put("/api/v1/namespaces/default/endpoints/db", json!({"subsets": []}));
     assert!(explain("10.96.0.7", 80).unwrap_err().contains("Service default/db has no ready pod"));
-    let told = explain("198.51.100.7", 80).unwrap();
-    assert!(told.verdict == Verdict::Allow && told.hint.is_none(), "this one is no Service's: {told:?}");
+    let explanation = explain("198.51.100.7", 80).unwrap();
+    assert!(
+        explanation.verdict == Verdict::Allow && explanation.hint.is_none(),
+        "this one is no Service's: {explanation:?}"
+    );
     server.go_away();
-    let told = explain("198.51.100.7", 80).unwrap();
-    assert!(told.hint.is_some_and(|hint| hint.contains("198.51.100.7 is a Service address")));
+    let explanation = explain("198.51.100.7", 80).unwrap();
+    assert!(explanation.hint.is_some_and(|hint| hint.contains("198.51.100.7 is a Service address")));
 }
 
-/// The Service `kubernetes` leads to nodes. Their policies must not keep agents from the API.
+/// The API servers run on nodes, and the nodes' host policies must not cut agents off from them.
 #[test]
-fn the_way_to_api_servers_stays_open_even_while_they_are_away() {
+fn traffic_to_api_servers_stays_allowed_while_they_are_down() {
     let server = start_server();
     let calico = "/apis/projectcalico.org/v3";
     for (api, kind) in [("/api/v1", "endpoints"), (calico, "felixconfigurations"), (calico, "hostendpoints")]
@@ -339,7 +342,7 @@ fn the_way_to_api_servers_stays_open_even_while_they_are_away() {
         let rows = node.rows();
         ways.iter().all(|way| rows.contains(&format!("policy open {way} protocol 6 port 6443")))
     };
-    // The first one is on this node.
+    // The first API server runs on this node, so its port is open for inbound traffic.
     let first = ["from 0.0.0.0/0", "to 192.168.0.9/32"];
     node.until(|node| are_open(node, &first).then_some(()));
     set_api_servers(&["192.168.0.8"]);

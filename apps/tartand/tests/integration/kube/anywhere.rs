@@ -1,11 +1,11 @@
-//! What nodes share by Kubernetes, and what people see. These tests also run on real clusters.
+//! Tests of the state that nodes share in Kubernetes, and of the conditions that users see. Also run on real clusters.
 
 use serde_json::{Value, json};
 use tartan_model::Cidr;
 use tartand::cluster::{ClusterBackend, IdentityTaken, NodeHealth};
 
 use super::node::TestNode;
-use super::site::{core, everywhere, tartan};
+use super::site::{core, on_each_cluster, tartan};
 
 fn condition(object: &Value, kind: &str) -> Option<Value> {
     let conditions = object.pointer("/status/conditions")?.as_array()?;
@@ -14,7 +14,7 @@ fn condition(object: &Value, kind: &str) -> Option<Value> {
 
 #[test]
 fn other_nodes_know_a_pod_until_its_node_leaves() {
-    everywhere("pods", |site| {
+    on_each_cluster("pods", |site| {
         let mut first = site.start_node(201, &["10.244.201.0/24"]);
         let mut second = site.start_node(202, &["10.244.202.0/24"]);
         let pod = site.create_pod(&first, "web");
@@ -35,8 +35,8 @@ fn other_nodes_know_a_pod_until_its_node_leaves() {
 }
 
 #[test]
-fn a_node_publishes_its_part_in_bgp_until_its_annotation_is_taken_away() {
-    everywhere("annotations", |site| {
+fn a_node_publishes_its_as_number_until_the_annotation_is_removed() {
+    on_each_cluster("annotations", |site| {
         let mut node = site.start_node(209, &["10.244.209.0/24"]);
         let name = node.name().to_owned();
         let part = |path: &str| site.get(&tartan("nodestates"), &name)?.pointer(path).cloned();
@@ -44,22 +44,22 @@ fn a_node_publishes_its_part_in_bgp_until_its_annotation_is_taken_away() {
         node.until(|_| {
             part("/spec/podCIDRs").and(part("/spec/bgp/asNumber")).filter(|number| *number == 64513)
         });
-        // A write of the status comes between those of the specification.
-        node.cluster.show_health(NodeHealth { admits_pods: true, reasons: Vec::new() });
+        // Cause a write of the status between the two writes of the `spec`.
+        node.cluster.publish_health(NodeHealth { admits_pods: true, reasons: Vec::new() });
         node.until(|_| part("/status/conditions/0"));
         site.annotate(&node, &json!({"projectcalico.org/ASNumber": null}));
         node.until(|_| part("/spec/bgp/asNumber").is_none().then_some(()));
-        // Only a few of a cluster's nodes write conditions, and other tests wait for theirs.
+        // Remove the node, or it could be chosen to write the conditions that other tests wait for.
         node.leave();
     });
 }
 
 #[test]
-fn people_see_that_a_network_is_accepted_and_that_a_node_has_it() {
-    everywhere("conditions", |site| {
+fn conditions_show_that_the_network_is_accepted_and_available() {
+    on_each_cluster("conditions", |site| {
         let mut node = site.start_node(203, &["10.244.203.0/24"]);
         node.until_status(|status| status.healthy);
-        node.cluster.show_health(NodeHealth { admits_pods: true, reasons: Vec::new() });
+        node.cluster.publish_health(NodeHealth { admits_pods: true, reasons: Vec::new() });
         let kind = "NetworkUnavailable";
         let unavailable = node.until(|node| condition(&site.get(&core("nodes"), node.name())?, kind));
         assert_eq!(unavailable["status"], "False");
@@ -70,8 +70,8 @@ fn people_see_that_a_network_is_accepted_and_that_a_node_has_it() {
 }
 
 #[test]
-fn a_copy_of_a_node_is_told_to_become_another_one() {
-    everywhere("copies", |site| {
+fn a_cloned_node_fails_to_start_with_identity_taken() {
+    on_each_cluster("copies", |site| {
         let mut node = site.start_node(204, &["10.244.204.0/24"]);
         node.until(|node| site.get(&tartan("nodestates"), node.name()));
         let name = format!("{}-copy", node.name());

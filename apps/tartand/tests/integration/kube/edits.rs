@@ -1,11 +1,11 @@
-//! Edits that `tartan apply` would refuse, and objects that another network has left.
+//! Tests of kubectl edits that `tartan apply` would refuse, and of objects that another network plugin has left behind.
 
 use serde_json::{Value, json};
 use tartan_api::verb::Status;
 
 use super::node::TestNode;
-use super::server::Server;
 use super::site::{Site, start_server, tartan};
+use tartan_testkit::api_server::Server;
 
 const NETWORKS: &str = "/apis/tartan.dev/v1alpha1/clusternetworks";
 const STORED: &str = "/apis/crd.projectcalico.org/v1";
@@ -27,7 +27,7 @@ fn edit(server: &Server, site: &Site, name: &str, spec: Value) {
     server.put(&format!("{NETWORKS}/{name}"), network);
 }
 
-/// Waits for the verdict on the current generation of a network, and returns its reason.
+/// Waits until a network's current generation is accepted or refused, and returns the reason.
 fn verdict(node: &mut TestNode, site: &Site, name: &str) -> String {
     node.until(|_| {
         let network = site.get(&tartan("clusternetworks"), name)?;
@@ -130,7 +130,7 @@ fn an_unreadable_bgp_object_holds_the_start_back_only_where_bgp_is_used() {
 }
 
 #[test]
-fn a_family_of_the_cluster_without_a_pool_is_named() {
+fn a_pod_cidr_family_without_a_pool_is_reported() {
     let server = start_server();
     let site = Site::new(server.kubeconfig(), "n".into());
     let mut node = site.start_node(1, &["10.244.1.0/24", "fd00:10:244:1::/64"]);

@@ -1,4 +1,4 @@
-//! A node with its agent, in real time: its kernel is made of data, its cluster is Kubernetes.
+//! A test node whose agent runs in real time, with a simulated kernel and the Kubernetes backend.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use tartan_api::cni::{Add, Added};
 use tartan_api::rpc::{Answer, Leave, Request};
-use tartan_api::verb::{Left, Status};
+use tartan_api::verb::{LeaveResult, Status};
 use tartan_dataplane::Row;
 use tartan_dataplane::policy::PolicyRow;
 use tartan_model::{AttachmentKey, Bandwidth, InterfaceAddress, NoUplink, NodeId, UplinkChoice};
@@ -34,21 +34,20 @@ use tempfile::TempDir;
 
 use super::site::Site;
 
-/// How long anything may take.
-const PATIENCE: Duration = Duration::from_secs(40);
+const TIMEOUT: Duration = Duration::from_secs(40);
 
 pub(crate) struct TestNode {
     pub(crate) cluster: Arc<KubeCluster>,
     identity: Identity,
     kernel: FakeNode,
     inbox: Inbox,
-    /// None once it has ended.
+    /// `None` once the agent has exited.
     agent: Option<Agent<FakeKernel>>,
     folder: TempDir,
 }
 
 impl TestNode {
-    /// Starts the agent of a node of this name. Its id follows from the number.
+    /// Starts the agent of the node `name`. `number` determines the node's ID and address.
     pub(crate) fn start(site: &Site, number: u8, name: &str) -> anyhow::Result<TestNode> {
         let identity = Identity {
             id: NodeId::from_bytes([number; 16]),
@@ -99,10 +98,10 @@ impl TestNode {
         }
     }
 
-    /// Has the agent tick until there is something to see.
+    /// Runs the agent until `look` returns a value, and panics after [`TIMEOUT`].
     #[track_caller]
     pub(crate) fn until<T>(&mut self, mut look: impl FnMut(&mut TestNode) -> Option<T>) -> T {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             self.tick();
             if let Some(seen) = look(self) {
@@ -113,7 +112,6 @@ impl TestNode {
         }
     }
 
-    /// Has the agent tick until its status is as it should be.
     #[track_caller]
     pub(crate) fn until_status(&mut self, is_right: impl Fn(&Status) -> bool) {
         self.until(|node| is_right(&node.status()).then_some(()));
@@ -126,28 +124,26 @@ impl TestNode {
         self.until(|_| answer.try_recv().ok()).unwrap_or_else(|failure| panic!("{failure}"))
     }
 
-    /// Gives the node another address, as DHCP may.
+    /// Changes the node's address, as DHCP might.
     pub(crate) fn move_to(&self, address: &str) {
         self.kernel.set_address(address.parse().unwrap());
     }
 
-    /// Takes the uplink away.
     pub(crate) fn remove_uplink(&self) {
         self.kernel.set_uplink(Err(NoUplink::DefaultRoute));
     }
 
-    /// Asks the agent by its socket, as `tartan` does.
+    /// Sends a request through the agent's socket, as `tartan` does.
     #[track_caller]
     pub(crate) fn ask(&mut self, request: Request) -> Answer {
         let api = SocketApi::new(self.inbox.clone(), self.cluster.clone(), Arc::new(Metrics::new()));
         let socket = self.folder.path().join("tartand.sock");
         let _serving = Server::bind(&socket).unwrap().serve(Arc::new(api)).unwrap();
-        let asked = spawn(move || tartan_rpc::call(&socket, &request, None, PATIENCE));
+        let asked = spawn(move || tartan_rpc::call(&socket, &request, None, TIMEOUT));
         self.until(|_| asked.is_finished().then_some(()));
         asked.join().unwrap().unwrap()
     }
 
-    /// Adds a pod's interface.
     #[track_caller]
     pub(crate) fn add(&mut self, pod: &str) -> Added {
         let add = Add {
@@ -170,15 +166,14 @@ impl TestNode {
         })
     }
 
-    /// Deletes a pod's interface.
     #[track_caller]
     pub(crate) fn del(&mut self, pod: &str) {
         self.request(|reply| Event::Pod(PodRequest::Del { key: key(pod), reply }));
     }
 
-    /// Has the node leave the cluster, with its pods' interfaces.
+    /// Makes the node leave the cluster, and removes its pods' interfaces.
     #[track_caller]
-    pub(crate) fn leave(&mut self) -> Left {
+    pub(crate) fn leave(&mut self) -> LeaveResult {
         let leave = Leave { force: true, ..Leave::default() };
         self.request(|reply| Event::Leave(LeaveRequest { leave, reply }))
     }
@@ -191,7 +186,7 @@ impl TestNode {
         answered.recv().expect("the agent answers within a tick")
     }
 
-    /// The rows of the node's kernel, without the epoch of policies, which may change at any time.
+    /// Returns the node's kernel objects as text, except the policy table, whose epoch counter may change at any time.
     pub(crate) fn rows(&self) -> Vec<String> {
         let rows = self.kernel.rows();
         let lasting = rows.iter().filter(|row| !matches!(row, Row::Policy(PolicyRow::Table(_))));

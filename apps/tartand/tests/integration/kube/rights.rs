@@ -1,4 +1,4 @@
-//! What the manifest allows agents in the API: they use every right, and need no other.
+//! Tests that agents use every RBAC permission in the manifest, and need no others.
 
 use std::time::{Duration, Instant};
 
@@ -8,26 +8,27 @@ use tartan_objects::object::from_yaml;
 use tartand::cluster::{ClusterBackend, NodeHealth};
 
 use super::node::TestNode;
-use super::server::{Key, Server};
 use super::site::{Site, claim_block, start_server};
+use tartan_testkit::api_server::{Key, Server};
 
 const MANIFEST: &str = include_str!("../../../../../deploy/tartan.yaml");
-/// Kinds that Kubernetes before 1.21 and earlier releases of Calico have, and those that came in their place.
+/// Resources of Kubernetes before 1.21 and of earlier Calico releases. [`NEWER`] lists their replacements.
 const OLDER: [&str; 2] = ["endpoints", "ipamconfigs"];
 const NEWER: [&str; 2] = ["endpointslices", "ipamconfigurations"];
-/// Policies in tiers. Calico's own API server also asks whether who reads them may read those of the tier
-/// (https://github.com/projectcalico/calico, `apiserver/pkg/registry/projectcalico/authorizer`).
+/// The kinds of policies that belong to tiers. To read them, Calico's API server also requires permission on
+/// `tier.KIND` (https://github.com/projectcalico/calico, `apiserver/pkg/registry/projectcalico/authorizer`).
 const IN_TIERS: [&str; 4] =
     ["networkpolicies", "globalnetworkpolicies", "stagednetworkpolicies", "stagedglobalnetworkpolicies"];
-/// The test of LoadBalancer Services on a real cluster uses this Role, and the right to write the status of Services.
+/// The Role for leader election, which this test skips. The LoadBalancer test on a real cluster covers it, and also the
+/// permission for `services/status`.
 const ELECTION: &str = "tartan-election";
-/// How long agents may take to use a right. A node's health is written when it has lasted for 15 s.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Maximum time for agents to use a permission. A node's health is written only after it has been stable for 15 s.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The API group, resource and verb that a request takes a right to.
+/// The permission that a request needs: API group, resource and verb.
 type Need = [String; 3];
 
-/// A verb on a resource, which may be in one of several groups.
+/// A granted permission: one verb on one resource, in any of several API groups.
 #[derive(Debug)]
 struct Right {
     groups: Vec<String>,
@@ -41,7 +42,7 @@ impl Right {
     }
 }
 
-/// The rights of the manifest.
+/// Returns the permissions that the manifest grants.
 fn granted() -> Vec<Right> {
     let is_role =
         |object: &&str| object.contains("\nkind: ClusterRole\n") || object.contains("\nkind: Role\n");
@@ -59,7 +60,7 @@ fn granted() -> Vec<Right> {
     rights
 }
 
-/// The rights that a request takes. Which kinds there are everybody may ask.
+/// Returns the permissions that a request needs. API discovery needs none.
 fn needs(request: &str) -> Vec<Need> {
     let (method, path) = request.split_once(' ').unwrap();
     let Some((Key { api, plural, name, .. }, part)) = Key::parse(path) else { return Vec::new() };
@@ -68,7 +69,7 @@ fn needs(request: &str) -> Vec<Need> {
         "GET" => &["get"],
         "WATCH" => &["watch"],
         "POST" => &["create"],
-        // An apply creates the object if there is none.
+        // Server-side apply creates the object if it does not exist.
         "PATCH" if part.is_empty() => &["patch", "create"],
         "PATCH" => &["patch"],
         "DELETE" => &["delete"],
@@ -86,7 +87,7 @@ fn needs(request: &str) -> Vec<Need> {
     needs
 }
 
-/// The path of a group's API.
+/// Returns the API path, with its version, for a resource in a group.
 fn api(group: &str, plural: &str) -> String {
     let version = match group {
         "" => return "/api/v1".into(),
@@ -99,21 +100,21 @@ fn api(group: &str, plural: &str) -> String {
     format!("/apis/{group}/{version}")
 }
 
-/// What an object of a kind says. Nothing would do for most of them.
+/// Returns the `spec` of a sample object. An empty one is enough for most kinds.
 fn spec(plural: &str) -> Value {
     match plural {
-        // Agents follow Services where nodes announce them.
+        // Announcing Service ranges makes agents watch Services.
         "bgpconfigurations" => json!({"serviceClusterIPs": [{"cidr": "10.96.0.0/12"}]}),
         "bgppeers" => json!({"peerSelector": "all()"}),
         "hostendpoints" => json!({"node": "other", "interfaceName": "eth0"}),
         "ippools" => json!({"cidr": "10.99.0.0/16"}),
-        // People learn by an Event that it is not understood.
+        // An invalid policy makes agents create an Event.
         "networkpolicies" => json!({"fromTheFuture": 1}),
         _ => json!({}),
     }
 }
 
-/// Defines all kinds that agents may read but these, and puts an object into each.
+/// Defines every kind that agents may access except those in `missing`, and creates one object of each.
 fn fill(server: &Server, granted: &[Right], missing: &[&str]) {
     let is_kind =
         |right: &&Right| !right.resource.contains(['.', '/']) && !missing.contains(&right.resource.as_str());
@@ -125,7 +126,7 @@ fn fill(server: &Server, granted: &[Right], missing: &[&str]) {
     }
 }
 
-/// Takes out the rights that were used since, and looks that there is one for each request.
+/// Removes from `unused` the permissions used since the last call, and asserts that every request was permitted.
 fn strike_out(unused: &mut Vec<&Right>, granted: &[Right], server: &Server) {
     for need in server.take_requests().iter().flat_map(|request| needs(request)) {
         assert!(granted.iter().any(|right| right.covers(&need)), "there is no right to {need:?}");
@@ -136,7 +137,7 @@ fn strike_out(unused: &mut Vec<&Right>, granted: &[Right], server: &Server) {
 #[test]
 fn agents_use_every_right_of_the_manifest_and_need_no_other() {
     let granted = granted();
-    // `tartan create-network` writes the network, before the agent starts.
+    // Exclude the permissions that only `tartan create-network` uses, before the agent starts.
     let is_agents = |right: &&Right| {
         right.resource != "clusternetworks" || !["create", "patch"].contains(&right.verb.as_str())
     };
@@ -153,16 +154,16 @@ fn agents_use_every_right_of_the_manifest_and_need_no_other() {
         server.put("/api/v1/namespaces/default/pods/web", pod);
         claim_block(&server, 9, "other");
         let site = Site::new(server.kubeconfig(), "n".into());
-        // Until here only the test has asked.
+        // Discard the requests so far, which came from the test and not from the agent.
         server.take_requests();
         let mut node = TestNode::start(&site, 1, "n-1").unwrap();
         node.add("web");
-        // As if the machine had been installed again since.
+        // A block with this node's name but another ID, as after a reinstallation, makes the agent adopt it.
         claim_block(&server, 8, "n-1");
-        node.cluster.show_health(NodeHealth { admits_pods: true, reasons: Vec::new() });
+        node.cluster.publish_health(NodeHealth { admits_pods: true, reasons: Vec::new() });
         assert!(node.cluster.members().is_some());
 
-        // Ends late if some are not used: they are named at the end.
+        // Waits until all permissions with these verbs are used, or times out. The final assertion lists unused ones.
         let mut use_all = |node: &mut TestNode, verbs: &[&str]| {
             let begin = Instant::now();
             let is_due = |right: &&Right| {
@@ -173,11 +174,11 @@ fn agents_use_every_right_of_the_manifest_and_need_no_other() {
             };
             node.until(|_| {
                 strike_out(&mut unused, &granted, &server);
-                (!unused.iter().any(is_due) || begin.elapsed() > PATIENCE).then_some(())
+                (!unused.iter().any(is_due) || begin.elapsed() > TIMEOUT).then_some(())
             });
         };
         use_all(&mut node, &["create", "list", "patch", "watch"]);
-        // What a new list lacks is asked for by itself.
+        // If a new list lacks a known object, the agent verifies the deletion with a GET.
         server.list_nothing();
         server.put("/api/v1/configmaps/new", json!({}));
         server.compact();

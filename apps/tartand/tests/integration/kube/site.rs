@@ -7,37 +7,36 @@ use serde_json::{Value, json};
 use tartan_store_kube::{KubeClient, KubeConfig, Resource};
 
 use super::node::TestNode;
-use super::server::Server;
+use tartan_testkit::api_server::Server;
 
-/// Names the kubeconfig of a real cluster.
-const REAL: &str = "TARTAN_TEST_KUBECONFIG";
+/// The environment variable with the path to a real cluster's kubeconfig.
+const KUBECONFIG_VARIABLE: &str = "TARTAN_TEST_KUBECONFIG";
 const TARTAN: &str = "/apis/tartan.dev/v1alpha1";
 const KINDS: [&str; 4] = ["clusternetworks", "nodestates", "nodeendpoints", "addressblocks"];
-/// Where the definitions of kinds are.
+/// The API path of CRDs.
 const EXTENSIONS: &str = "/apis/apiextensions.k8s.io/v1";
 
-/// One test at a time may use the network `default` of the real cluster.
-static TURN: Mutex<()> = Mutex::new(());
+/// Serializes the tests on the real cluster, because they share its network `default`.
+static REAL_CLUSTER_LOCK: Mutex<()> = Mutex::new(());
 
-/// A cluster with a network.
+/// A Kubernetes cluster with the ClusterNetwork `default`.
 pub(crate) struct Site {
     pub(crate) config: KubeConfig,
     client: KubeClient,
-    /// Distinguishes the nodes and pods of this test from others.
+    /// The name prefix that distinguishes this test's nodes and pods from those of other tests.
     prefix: String,
 }
 
-/// Runs a test on a server made of data, and on a real one if there is one.
-pub(crate) fn everywhere(name: &str, test: impl Fn(&Site)) {
+/// Runs a test on a fake API server, and also on the real cluster if one is configured.
+pub(crate) fn on_each_cluster(name: &str, test: impl Fn(&Site)) {
     let server = start_server();
     test(&Site::new(server.kubeconfig(), "n".into()));
-    if let Some(config) = std::env::var_os(REAL) {
-        let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(config) = std::env::var_os(KUBECONFIG_VARIABLE) {
+        let _turn = REAL_CLUSTER_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         test(&Site::new(config.into(), format!("{name}-{}", std::process::id())));
     }
 }
 
-/// Starts a server made of data that has Tartan's kinds.
 pub(crate) fn start_server() -> Server {
     let server = Server::start();
     server.define(EXTENSIONS, "customresourcedefinitions");
@@ -45,7 +44,7 @@ pub(crate) fn start_server() -> Server {
     server
 }
 
-/// Defines Tartan's kinds. Each is served once its definition is there: agents look at that after the first list.
+/// Creates Tartan's CRDs. Each CRD exists before its resource is served, because agents read it after their first list.
 pub(crate) fn define_kinds(server: &Server) {
     for kind in KINDS {
         server.put(&definition(kind), json!({}));
@@ -53,7 +52,7 @@ pub(crate) fn define_kinds(server: &Server) {
     }
 }
 
-/// Deletes the definitions of Tartan's kinds, and with them all their objects.
+/// Deletes Tartan's CRDs, and with them all their objects.
 pub(crate) fn delete_kinds(server: &Server) {
     for kind in KINDS {
         server.undefine(TARTAN, kind);
@@ -65,8 +64,8 @@ fn definition(kind: &str) -> String {
     format!("{EXTENSIONS}/customresourcedefinitions/{kind}.tartan.dev")
 }
 
-/// Has a node hold a block by an id that no agent of a test has. Where nodes claim blocks, a new one does not wait for a range.
-/// Returns the name of its object.
+/// Creates an AddressBlock for the Node `node`, with the ID of test node 2, and returns the object's name. Once any
+/// AddressBlock exists, new nodes claim blocks without waiting for `podCIDRs`.
 pub(crate) fn claim_block(server: &Server, block: u8, node: &str) -> String {
     let (cidr, id) = (format!("10.244.{block}.0/24"), "02".repeat(16));
     let spec = json!({"network": "default", "cidr": cidr, "node": id, "nodeName": node});
@@ -76,12 +75,12 @@ pub(crate) fn claim_block(server: &Server, block: u8, node: &str) -> String {
     name
 }
 
-/// A kind of Tartan.
+/// Returns a resource in Tartan's API group.
 pub(crate) fn tartan(plural: &'static str) -> Resource {
     Resource::custom(TARTAN, plural)
 }
 
-/// A kind that every cluster has.
+/// Returns a resource in Kubernetes' core API group.
 pub(crate) fn core(plural: &'static str) -> Resource {
     Resource::builtin("/api/v1", plural)
 }
@@ -112,13 +111,13 @@ impl Site {
         TestNode::start(self, number, &name).unwrap()
     }
 
-    /// Changes annotations of a node's Node; null takes one away.
+    /// Patches the annotations of a node's Node object. A null value removes an annotation.
     pub(crate) fn annotate(&self, node: &TestNode, annotations: &Value) {
         let patch = json!({"metadata": {"annotations": annotations}});
         self.client.merge_status(&core("nodes"), node.name(), &patch).unwrap();
     }
 
-    /// Creates a Pod that is to run on a node; returns its name in the namespace `default`.
+    /// Creates a Pod on a node, in the namespace `default`, and returns its name.
     pub(crate) fn create_pod(&self, node: &TestNode, name: &str) -> String {
         let name = format!("{}-{name}", self.prefix);
         let pod = json!({
@@ -135,14 +134,13 @@ impl Site {
         name
     }
 
-    /// The pods that a node has published, once it has published any.
+    /// Returns the pods in a node's NodeEndpoints, or `None` if the node has not published any yet.
     pub(crate) fn published(&self, node: &TestNode) -> Option<Vec<String>> {
         let object = self.get(&tartan("nodeendpoints"), node.name())?;
         let endpoints = object["endpoints"].as_array()?.iter();
         Some(endpoints.filter_map(|endpoint| endpoint["pod"].as_str()).map(str::to_owned).collect())
     }
 
-    /// The object of this name, if there is one.
     pub(crate) fn get(&self, resource: &Resource, name: &str) -> Option<Value> {
         self.client.get(resource, name).unwrap()
     }
@@ -150,7 +148,7 @@ impl Site {
 
 impl Drop for Site {
     fn drop(&mut self) {
-        // What belongs to a Node goes with it. On a server made of data nobody minds what stays.
+        // Delete this test's Nodes. On a real cluster, garbage collection then deletes the objects that they own.
         let is_own = |name: &str| name.starts_with(&self.prefix);
         let nodes: Vec<Value> = self.client.list(&core("nodes")).unwrap_or_default();
         for name in

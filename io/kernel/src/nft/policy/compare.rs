@@ -1,20 +1,23 @@
 //! Checks whether a set, chain or rule that the kernel dumped matches the one that Tartan would write.
 
+use tartan_dataplane::nftables::{Chain, Rule, Set};
+
+use super::super::encode::{encode_chain, encode_rule, encode_set};
 use super::super::uapi::*;
-use super::layout::{Chain, Rule, Set};
-use super::transaction::{encode_chain, encode_rule};
+use super::ID;
 use crate::wire::{self, Attributes};
 
 pub(super) fn set_matches(set: &Set, body: &[u8]) -> bool {
-    let number = |kind| wire::find(body, kind).and_then(wire::be_u32).unwrap_or(0);
-    let wanted = [set.flags, set.key_type(), set.key_length(), set.data_type().unwrap_or(0)];
-    [NFTA_SET_FLAGS, NFTA_SET_KEY_TYPE, NFTA_SET_KEY_LEN, NFTA_SET_DATA_TYPE].map(number) == wanted
+    const DEFINING: [u16; 4] = [NFTA_SET_FLAGS, NFTA_SET_KEY_TYPE, NFTA_SET_KEY_LEN, NFTA_SET_DATA_TYPE];
+    let numbers =
+        |body: &[u8]| DEFINING.map(|kind| wire::find(body, kind).and_then(wire::be_u32).unwrap_or(0));
+    numbers(encode_set(ID, set).as_bytes()) == numbers(body)
 }
 
 /// Returns true if the dumped chain and its dumped rules match `chain`, with the rules in the same order.
 pub(super) fn chain_matches(chain: &Chain, body: &[u8], rules: &[Vec<u8>]) -> bool {
     const BASE: [u16; 3] = [NFTA_CHAIN_HOOK, NFTA_CHAIN_POLICY, NFTA_CHAIN_TYPE];
-    let wanted = encode_chain(&chain.name);
+    let wanted = encode_chain(ID, chain);
     let base =
         |body| BASE.map(|kind| wire::attributes_with_nested_flag(body).find(|(found, ..)| *found == kind));
     let same = base(wanted.as_bytes()).into_iter().zip(base(body)).all(|pair| match pair {

@@ -3,152 +3,60 @@
 
 use std::net::IpAddr;
 
+use tartan_dataplane::nftables::Verdict;
+use tartan_dataplane::policy::rules::hosts::{EvaluationPoint, failsafe_set};
+use tartan_dataplane::policy::rules::peers::{
+    PortMap, address_set_name, identity_chain, identity_prefix, members_set, peer_set_chain, ranges_map,
+};
+use tartan_dataplane::policy::rules::strays::STATIONS;
+use tartan_dataplane::policy::rules::{
+    EPOCH_SET, HAIRPIN, ISOLATED, LOCAL_PODS, TO_NODE_PODS, identity_map, verdict_of,
+};
 use tartan_dataplane::policy::{
     AddressBinding, AddressSet, AddressSetId, Direction, Epoch, FailsafeRule, HostBinding, Identity,
-    IdentityId, LocalPodAddress, MARK_SHIFT, PeerSet, PeerSetEntry, PeerSetId, PortClass, Stage,
-    StageVerdict,
+    IdentityId, LocalPodAddress, PeerSet, PeerSetEntry, PeerSetId, PortClass, Stage, StageVerdict,
 };
 use tartan_model::{Cidr, Family, IfName, Mac};
 
-use super::super::uapi::*;
-use super::hosts::{EvaluationPoint, failsafe_set};
-use super::layout::{
-    EPOCH_SET, NftVerdict, hairpin_set, identity_map, isolated_set, local_pods_set, to_node_set,
-};
-use super::peers::{
-    PortMap, address_set_name, identity_chain, identity_prefix, members_set, peer_set_chain, ranges_map,
-};
-use super::strays::STATIONS;
-use crate::wire::{self, Attributes, address, octets};
-
-/// An element of a set or verdict map in the policy table.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Element {
-    pub(super) set: String,
-    pub(super) key: Vec<u8>,
-    /// The last key of the range, in sets with concatenated keys.
-    pub(super) end: Option<Vec<u8>>,
-    /// True if the element ends a range, in sets of plain address ranges. Its key is the first address after the range.
-    pub(super) is_interval_end: bool,
-    pub(super) verdict: Option<NftVerdict>,
-    /// A comment that `nft list` shows.
-    pub(super) comment: String,
-}
-
-impl Element {
-    fn new(set: String, key: Vec<u8>, verdict: Option<NftVerdict>) -> Element {
-        Element { set, key, end: None, is_interval_end: false, verdict, comment: String::new() }
-    }
-
-    /// Encodes the element. If `whole` is false, omits the verdict and the comment, which a deletion does not need.
-    pub(super) fn encode(&self, whole: bool) -> Attributes {
-        let value = |bytes: &[u8]| Attributes::default().bytes(NFTA_DATA_VALUE, bytes);
-        let mut all = Attributes::default().nested(NFTA_SET_ELEM_KEY, value(&self.key));
-        if self.is_interval_end {
-            all = all.number(NFTA_SET_ELEM_FLAGS, NFT_SET_ELEM_INTERVAL_END);
-        }
-        if let Some(end) = &self.end {
-            all = all.nested(NFTA_SET_ELEM_KEY_END, value(end));
-        }
-        if let Some(verdict) = self.verdict.as_ref().filter(|_| whole) {
-            all = all.nested(NFTA_SET_ELEM_DATA, verdict.encode());
-        }
-        if whole && !self.comment.is_empty() {
-            all = all.bytes(NFTA_SET_ELEM_USERDATA, &encode_comment(&self.comment));
-        }
-        all
-    }
-
-    /// Decodes a dumped element. Returns `None` if it has an attribute or flag that Tartan never writes.
-    pub(super) fn decode(set: &str, bytes: &[u8]) -> Option<Element> {
-        let mut element = Element::new(set.into(), Vec::new(), None);
-        for (kind, value) in wire::attributes(bytes) {
-            match kind {
-                NFTA_SET_ELEM_KEY => element.key = wire::find(value, NFTA_DATA_VALUE)?.to_vec(),
-                NFTA_SET_ELEM_KEY_END => element.end = Some(wire::find(value, NFTA_DATA_VALUE)?.to_vec()),
-                NFTA_SET_ELEM_DATA => {
-                    element.verdict = Some(decode_verdict(wire::find(value, NFTA_DATA_VERDICT)?)?)
-                }
-                NFTA_SET_ELEM_FLAGS => match wire::be_u32(value)? {
-                    0 => {}
-                    NFT_SET_ELEM_INTERVAL_END => element.is_interval_end = true,
-                    _ => return None,
-                },
-                NFTA_SET_ELEM_USERDATA => element.comment = decode_comment(value)?,
-                NFTA_SET_ELEM_PAD => {}
-                _ => return None,
-            }
-        }
-        (!element.key.is_empty()).then_some(element)
-    }
-}
-
-/// Decodes a verdict. Returns `None` for verdicts that Tartan does not use in maps and peer sets.
-pub(super) fn decode_verdict(verdict: &[u8]) -> Option<NftVerdict> {
-    let chain = || Some(wire::text(wire::find(verdict, NFTA_VERDICT_CHAIN)?)?.to_owned());
-    match wire::be_u32(wire::find(verdict, NFTA_VERDICT_CODE)?)? as i32 {
-        NF_ACCEPT => Some(NftVerdict::Accept),
-        NFT_RETURN => Some(NftVerdict::Return),
-        NFT_JUMP => chain().map(NftVerdict::Jump),
-        NFT_GOTO => chain().map(NftVerdict::Goto),
-        _ => None,
-    }
-}
-
-/// Encodes a comment as `nft` does: a type byte, a length byte and NUL-terminated text. Rules and set elements use the
-/// same type (`NFTNL_UDATA_RULE_COMMENT`, `NFTNL_UDATA_SET_ELEM_COMMENT`).
-pub(super) fn encode_comment(comment: &str) -> Vec<u8> {
-    let mut text = comment.as_bytes().to_vec();
-    // The length must fit in one byte. The comments of rows are always shorter than this.
-    text.truncate(250);
-    text.push(0);
-    let length = u8::try_from(text.len()).unwrap_or(u8::MAX);
-    [&[NFTNL_UDATA_RULE_COMMENT, length][..], &text].concat()
-}
-
-/// Decodes a comment. Returns `None` unless the user data consists of exactly one comment.
-pub(super) fn decode_comment(bytes: &[u8]) -> Option<String> {
-    let [NFTNL_UDATA_RULE_COMMENT, length, text @ ..] = bytes else { return None };
-    let text = text.strip_suffix(&[0])?;
-    (text.len() + 1 == usize::from(*length)).then(|| String::from_utf8(text.to_vec()).ok()).flatten()
-}
+use super::super::elements::RawElement as Element;
+use crate::wire::{self, address, octets};
 
 /// Returns the element of the epoch set. Conntrack marks are in host byte order.
 pub(super) fn epoch_element(epoch: Epoch) -> Element {
-    Element::new(EPOCH_SET.into(), epoch.mark().to_ne_bytes().into(), None)
+    Element::new(EPOCH_SET.name.clone(), epoch.mark().to_ne_bytes().into(), None)
 }
 
 pub(super) fn binding(row: &AddressBinding) -> Element {
-    let verdict = NftVerdict::Jump(identity_chain(Stage::Local, row.direction, row.identity));
-    let set = identity_map(row.direction, Family::of(row.address));
+    let verdict = Verdict::Jump(identity_chain(Stage::Local, row.direction, row.identity).into());
+    let set = identity_map(row.direction, Family::of(row.address)).name.clone();
     Element { comment: row.about.clone(), ..Element::new(set, octets(row.address), Some(verdict)) }
 }
 
 pub(super) fn local_pod(row: &LocalPodAddress) -> Vec<Element> {
     let (family, key) = (Family::of(row.address), octets(row.address));
-    let mut all = vec![Element::new(local_pods_set(family), key.clone(), None)];
-    if row.is_judged_to_node {
-        all.push(Element::new(to_node_set(family), key.clone(), None));
+    let mut all = vec![Element::new(LOCAL_PODS[family].name.clone(), key.clone(), None)];
+    if row.filters_egress_to_node {
+        all.push(Element::new(TO_NODE_PODS[family].name.clone(), key.clone(), None));
     }
     if row.is_isolated {
         let twice = [&key[..], &key[..]].concat();
-        all.push(Element::new(isolated_set(family), key, None));
-        all.push(Element::new(hairpin_set(family), twice, None));
+        all.push(Element::new(ISOLATED[family].name.clone(), key, None));
+        all.push(Element::new(HAIRPIN[family].name.clone(), twice, None));
     }
     all
 }
 
 pub(super) fn station(mac: Mac) -> Element {
-    Element::new(STATIONS.into(), mac.bytes().into(), None)
+    Element::new(STATIONS.name.clone(), mac.bytes().into(), None)
 }
 
 pub(super) fn member(row: &PeerSetEntry) -> Element {
-    Element::new(members_set(row.set, row.judgement, Family::of(row.address)), octets(row.address), None)
+    Element::new(members_set(row.set, row.verdict, Family::of(row.address)), octets(row.address), None)
 }
 
 /// Encodes a range as two elements: its first address, and the address after its last. The second element is omitted if
 /// the range extends to the highest address.
-fn range(set: String, first: IpAddr, last: IpAddr, verdict: Option<NftVerdict>) -> Vec<Element> {
+fn range(set: String, first: IpAddr, last: IpAddr, verdict: Option<Verdict>) -> Vec<Element> {
     let start = Element::new(set.clone(), octets(first), verdict);
     let end = after(last).map(|end| Element::new(set, octets(end), None));
     [start].into_iter().chain(end.map(|end| Element { is_interval_end: true, ..end })).collect()
@@ -156,7 +64,7 @@ fn range(set: String, first: IpAddr, last: IpAddr, verdict: Option<NftVerdict>) 
 
 pub(super) fn ranges(row: &PeerSet) -> Vec<Element> {
     let of = |(first, last, judgement): &(IpAddr, IpAddr, StageVerdict)| {
-        let verdict = NftVerdict::of(*judgement, row.direction);
+        let verdict = verdict_of(*judgement, row.direction);
         range(ranges_map(row.id, Family::of(*first)), *first, *last, Some(verdict))
     };
     row.ranges.iter().flat_map(of).collect()
@@ -177,7 +85,7 @@ pub(super) fn ports(row: &Identity) -> Vec<Element> {
     let maps = PortMap::of(row);
     let class = |class: &PortClass| {
         let map = PortMap::for_class(&maps, class);
-        let verdict = NftVerdict::Goto(peer_set_chain(class.peers, 0));
+        let verdict = Verdict::Goto(peer_set_chain(class.peers, 0).into());
         let key = |port, client| {
             let client = if map == PortMap::Both { port_bytes(client).to_vec() } else { Vec::new() };
             [&[class.protocol, 0, 0, 0][..], &port_bytes(port), &client].concat()
@@ -202,10 +110,10 @@ pub(super) fn host_endpoint(row: &HostBinding) -> Vec<Element> {
     let to_link = link.map(|name| {
         let mut key = name.as_str().as_bytes().to_vec();
         key.resize(IfName::MAX + 1, 0);
-        Element::new(point.links().name, key, Some(NftVerdict::Goto(point.chain_of(link))))
+        Element::new(point.links().name, key, Some(Verdict::Goto(point.chain_of(link).into())))
     });
     let own = row.own.iter().flat_map(|(first, last, identity)| {
-        let verdict = NftVerdict::Goto(identity_chain(stage, direction, *identity));
+        let verdict = Verdict::Goto(identity_chain(stage, direction, *identity).into());
         range(point.address_map(link, Family::of(*first)), *first, *last, Some(verdict))
     });
     own.chain(to_link).collect()
@@ -216,19 +124,18 @@ pub(super) fn failsafe(row: &FailsafeRule) -> Element {
     let key = |address, port| [&octets(address)[..], &[row.protocol, 0, 0, 0], &port_bytes(port)].concat();
     let set = failsafe_set(row.direction, row.peers.family());
     let end = Some(key(row.peers.last(), last));
-    Element { end, ..Element::new(set.name, key(row.peers.first(), first), None) }
+    Element { end, ..Element::new(set.name.clone(), key(row.peers.first(), first), None) }
 }
 
 /// Decodes the element of the epoch set.
 pub(super) fn read_epoch(element: &Element) -> Option<Epoch> {
     let mark = u32::from_ne_bytes(element.key.as_slice().try_into().ok()?);
-    let number = u64::from(mark >> MARK_SHIFT).checked_sub(1)?;
-    Some(Epoch::of(number)).filter(|epoch| epoch.mark() == mark)
+    Epoch::of_mark(mark).filter(|epoch| epoch.mark() == mark)
 }
 
 /// Decodes an element of the map from pod addresses to identities.
 pub(super) fn read_binding(direction: Direction, element: &Element) -> Option<AddressBinding> {
-    let Some(NftVerdict::Jump(chain)) = &element.verdict else { return None };
+    let Some(Verdict::Jump(chain)) = &element.verdict else { return None };
     let (stage, found, identity) = identity_of(chain)?;
     let (address, about) = (address(&element.key)?, element.comment.clone());
     ((stage, found) == (Stage::Local, direction)).then_some(AddressBinding {
@@ -262,14 +169,14 @@ pub(super) fn read_member(
     element: &Element,
 ) -> Option<PeerSetEntry> {
     let address = address(&element.key).filter(|_| element.verdict.is_none())?;
-    Some(PeerSetEntry { set: peer_set, address, judgement })
+    Some(PeerSetEntry { set: peer_set, address, verdict: judgement })
 }
 
 /// Converts all elements of an interval set or map into sorted ranges of first and last address. `read` decodes the
 /// verdict of each range.
 pub(super) fn read_ranges<T>(
     mut elements: Vec<Element>,
-    read: impl Fn(Option<&NftVerdict>) -> Option<T>,
+    read: impl Fn(Option<&Verdict>) -> Option<T>,
 ) -> Option<Vec<(IpAddr, IpAddr, T)>> {
     // Adjacent ranges share a key. Sort the end of one range before the start of the next.
     elements.sort_by(|a, b| (&a.key, !a.is_interval_end).cmp(&(&b.key, !b.is_interval_end)));
@@ -290,7 +197,7 @@ pub(super) fn read_ranges<T>(
 
 /// Decodes an element of an identity's port map.
 pub(super) fn read_ports(map: PortMap, element: &Element) -> Option<PortClass> {
-    let Some(NftVerdict::Goto(chain)) = &element.verdict else { return None };
+    let Some(Verdict::Goto(chain)) = &element.verdict else { return None };
     let (protocol, first, from) = read_port_key(map, &element.key)?;
     let (same, last, to) = read_port_key(map, element.end.as_ref()?)?;
     let clients = from.zip(to).unwrap_or(PortClass::ALL);
@@ -315,7 +222,7 @@ fn read_port_key(map: PortMap, key: &[u8]) -> Option<(u8, u16, Option<u16>)> {
 /// wrong chain.
 pub(super) fn read_link(point: EvaluationPoint, element: &Element) -> Option<IfName> {
     let name: IfName = wire::text(&element.key)?.parse().ok()?;
-    (element.verdict == Some(NftVerdict::Goto(point.chain_of(Some(&name))))).then_some(name)
+    (element.verdict == Some(Verdict::Goto(point.chain_of(Some(&name)).into()))).then_some(name)
 }
 
 /// Decodes an element of a set of failsafe rules.
@@ -341,10 +248,10 @@ pub(super) fn read_failsafe(direction: Direction, element: &Element) -> Option<F
     })
 }
 
-/// Converts an nftables verdict back to a policy verdict. The inverse of [`NftVerdict::of`].
-pub(super) fn stage_verdict(verdict: &NftVerdict, direction: Direction) -> Option<StageVerdict> {
+/// Converts an nftables verdict back to a policy verdict. The inverse of [`verdict_of`].
+pub(super) fn stage_verdict(verdict: &Verdict, direction: Direction) -> Option<StageVerdict> {
     let all = [StageVerdict::Allow, StageVerdict::Undecided, StageVerdict::Deny];
-    all.into_iter().find(|judgement| NftVerdict::of(*judgement, direction) == *verdict)
+    all.into_iter().find(|judgement| verdict_of(*judgement, direction) == *verdict)
 }
 
 /// Parses the peer set ID from the name of a peer set's first chain.

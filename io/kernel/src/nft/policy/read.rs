@@ -4,25 +4,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use tartan_dataplane::nftables::TableFamily;
+use tartan_dataplane::nftables::{ByFamily, Chain, Set, TableFamily, Verdict};
+use tartan_dataplane::policy::rules::hosts::{self, EvaluationPoint};
+use tartan_dataplane::policy::rules::peers::{self, PortMap};
+use tartan_dataplane::policy::rules::{self, strays};
 use tartan_dataplane::policy::{
     AddressSet, AddressSetId, Direction, Epoch, HostBinding, Identity, IdentityId, LocalPodAddress, PeerSet,
     PeerSetId, PeerTier, PolicyRow, Stage, StageVerdict,
 };
 use tartan_model::{Family, IfName};
 
+use super::super::elements::{self, RawElement as Element, decode_comment, decode_verdict};
+use super::super::encode::in_table;
 use super::super::socket::Nftables;
 use super::super::uapi::*;
 use super::elements::{
-    Element, addresses_of, decode_comment, decode_verdict, identity_of, peer_set_of, read_binding,
-    read_epoch, read_failsafe, read_hairpin, read_link, read_local_pod, read_member, read_ports, read_ranges,
-    read_station, stage_verdict,
+    addresses_of, identity_of, peer_set_of, read_binding, read_epoch, read_failsafe, read_hairpin, read_link,
+    read_local_pod, read_member, read_ports, read_ranges, read_station, stage_verdict,
 };
-use super::hosts::{self, EvaluationPoint};
-use super::layout::{self, Chain, NftVerdict, Set};
-use super::peers::{self, PortMap};
-use super::transaction::in_table;
-use super::{compare, is_ours, strays};
+use super::{ID, compare, is_ours};
 use crate::KernelError;
 use crate::wire::{self, Attributes};
 
@@ -58,7 +58,7 @@ pub(super) fn read(nft: &mut Nftables) -> Result<Option<TableContents>, KernelEr
     reader.static_objects()?;
     reader.bindings()?;
     reader.local_pods()?;
-    for element in reader.elements(&strays::stations())?.unwrap_or_default() {
+    for element in reader.elements(&strays::STATIONS)?.unwrap_or_default() {
         reader.add_row(read_station(&element).map(PolicyRow::Station));
     }
     reader.hosts()?;
@@ -86,8 +86,8 @@ pub(super) fn read(nft: &mut Nftables) -> Result<Option<TableContents>, KernelEr
 /// Fails if nftables cannot be read.
 pub(super) fn deny_counters(nft: &mut Nftables) -> Result<Vec<(Option<Direction>, u64)>, KernelError> {
     let mut counted = Vec::new();
-    for (chain, direction) in layout::DENY_CHAINS {
-        let in_chain = in_table().text(NFTA_RULE_CHAIN, chain);
+    for (chain, direction) in rules::DENY_CHAINS {
+        let in_chain = in_table(ID.name).text(NFTA_RULE_CHAIN, chain);
         let packets = nft.dump(NFT_MSG_GETRULE, TableFamily::Inet, &in_chain, |rule| {
             // Older kernels may also dump the rules of other chains (net/netfilter/nf_tables_api.c,
             // `nf_tables_dump_rules`).
@@ -123,11 +123,16 @@ impl Reader<'_> {
             }
         };
         let inet = TableFamily::Inet;
-        self.sets =
-            self.nft.dump(NFT_MSG_GETSET, inet, &in_table(), named(NFTA_SET_NAME))?.into_iter().collect();
-        let chains = self.nft.dump(NFT_MSG_GETCHAIN, inet, &in_table(), named(NFTA_CHAIN_NAME))?;
+        self.sets = self
+            .nft
+            .dump(NFT_MSG_GETSET, inet, &in_table(ID.name), named(NFTA_SET_NAME))?
+            .into_iter()
+            .collect();
+        let chains = self.nft.dump(NFT_MSG_GETCHAIN, inet, &in_table(ID.name), named(NFTA_CHAIN_NAME))?;
         self.chains = chains.into_iter().map(|(name, body)| (name, (body, Vec::new()))).collect();
-        for (chain, rule) in self.nft.dump(NFT_MSG_GETRULE, inet, &in_table(), named(NFTA_RULE_CHAIN))? {
+        for (chain, rule) in
+            self.nft.dump(NFT_MSG_GETRULE, inet, &in_table(ID.name), named(NFTA_RULE_CHAIN))?
+        {
             if let Some((_, rules)) = self.chains.get_mut(&chain) {
                 rules.push(rule);
             }
@@ -136,7 +141,7 @@ impl Reader<'_> {
     }
 
     fn static_objects(&mut self) -> Result<(), KernelError> {
-        let epoch = match self.elements(&layout::epoch_set())?.as_deref() {
+        let epoch = match self.elements(&rules::EPOCH_SET)?.as_deref() {
             Some([element]) => read_epoch(element),
             _ => None,
         };
@@ -144,7 +149,7 @@ impl Reader<'_> {
         self.found.is_damaged |= epoch.is_none();
         let has = |stage: &Stage| self.chains.contains_key(hosts::entry(*stage));
         self.found.stages = Stage::ALL.into_iter().filter(has).collect();
-        for chain in layout::chains(epoch.unwrap_or(Epoch::LAST), &self.found.stages) {
+        for chain in rules::chains(epoch.unwrap_or(Epoch::LAST), &self.found.stages) {
             let is_same = self.take_chain(&chain);
             self.found.is_damaged |= !is_same;
         }
@@ -154,35 +159,25 @@ impl Reader<'_> {
     /// Dumps a set's elements and marks the set as recognized. Returns `None` if the set is missing or its definition
     /// differs.
     fn elements(&mut self, set: &Set) -> Result<Option<Vec<Element>>, KernelError> {
-        let is_same = self.sets.get(&set.name).is_some_and(|body| compare::set_matches(set, body));
+        let is_same = self.sets.get(&*set.name).is_some_and(|body| compare::set_matches(set, body));
         if !is_same {
             self.found.is_damaged = true;
             return Ok(None);
         }
-        self.sets.remove(&set.name);
-        let lists = self.nft.dump(
-            NFT_MSG_GETSETELEM,
-            TableFamily::Inet,
-            &in_table().text(NFTA_SET_ELEM_LIST_SET, &set.name),
-            |body| {
-                let list = wire::find(body, NFTA_SET_ELEM_LIST_ELEMENTS).unwrap_or_default();
-                let decode = |(_, bytes)| Element::decode(&set.name, bytes);
-                Some(wire::attributes(list).map(decode).collect::<Vec<_>>())
-            },
-        )?;
-        let all: Vec<Option<Element>> = lists.into_iter().flatten().collect();
+        self.sets.remove(&*set.name);
+        let all = elements::dump(self.nft, ID, set, |bytes| Some(Element::decode(set, bytes)))?;
         self.found.is_damaged |= all.iter().any(Option::is_none);
         Ok(Some(all.into_iter().flatten().collect()))
     }
 
     /// Returns true if the chain exists with exactly the expected rules.
     fn has(&self, chain: &Chain) -> bool {
-        self.chains.get(&chain.name).is_some_and(|(body, rules)| compare::chain_matches(chain, body, rules))
+        self.chains.get(&*chain.name).is_some_and(|(body, rules)| compare::chain_matches(chain, body, rules))
     }
 
     /// Marks a chain as recognized and returns true, if it exists with exactly the expected rules.
     fn take_chain(&mut self, chain: &Chain) -> bool {
-        self.has(chain) && self.chains.remove(&chain.name).is_some()
+        self.has(chain) && self.chains.remove(&*chain.name).is_some()
     }
 
     /// Adds a decoded row. `None` means that decoding failed, and marks the table as damaged.
@@ -192,12 +187,9 @@ impl Reader<'_> {
     }
 
     fn bindings(&mut self) -> Result<(), KernelError> {
-        for set in layout::sets() {
+        for family in Family::ALL {
             for direction in Direction::ALL {
-                if !Family::ALL.map(|family| layout::identity_map(direction, family)).contains(&set.name) {
-                    continue;
-                }
-                for element in self.elements(&set)?.unwrap_or_default() {
+                for element in self.elements(rules::identity_map(direction, family))?.unwrap_or_default() {
                     self.add_row(read_binding(direction, &element).map(PolicyRow::AddressBinding));
                 }
             }
@@ -207,18 +199,15 @@ impl Reader<'_> {
 
     fn local_pods(&mut self) -> Result<(), KernelError> {
         for family in Family::ALL {
-            let mut read = |name: String, read: fn(&Element) -> Option<IpAddr>| {
-                let set = layout::sets().into_iter().find(|set| set.name == name);
-                let Some(set) = set else { return Ok(Vec::new()) };
-                let elements = self.elements(&set)?.unwrap_or_default();
+            let mut read = |sets: &ByFamily, read: fn(&Element) -> Option<IpAddr>| {
+                let elements = self.elements(&sets[family])?.unwrap_or_default();
                 Ok::<_, KernelError>(elements.iter().map(read).collect())
             };
-            let local: Vec<Option<IpAddr>> = read(layout::local_pods_set(family), read_local_pod)?;
-            let own: BTreeSet<Option<IpAddr>> =
-                read(layout::isolated_set(family), read_local_pod)?.into_iter().collect();
-            let hairpin = read(layout::hairpin_set(family), read_hairpin)?.into_iter().collect();
+            let local: Vec<Option<IpAddr>> = read(&rules::LOCAL_PODS, read_local_pod)?;
+            let own: BTreeSet<Option<IpAddr>> = read(&rules::ISOLATED, read_local_pod)?.into_iter().collect();
+            let hairpin = read(&rules::HAIRPIN, read_hairpin)?.into_iter().collect();
             let to_node: BTreeSet<Option<IpAddr>> =
-                read(layout::to_node_set(family), read_local_pod)?.into_iter().collect();
+                read(&rules::TO_NODE_PODS, read_local_pod)?.into_iter().collect();
             self.found.is_damaged |= own != hairpin;
             let (mut isolated, mut judged_to_node) = (0, 0);
             for address in local {
@@ -226,8 +215,13 @@ impl Reader<'_> {
                 let is_judged_to_node = to_node.contains(&address);
                 isolated += usize::from(is_isolated);
                 judged_to_node += usize::from(is_judged_to_node);
-                let own =
-                    |address| PolicyRow::Own(LocalPodAddress { address, is_isolated, is_judged_to_node });
+                let own = |address| {
+                    PolicyRow::Own(LocalPodAddress {
+                        address,
+                        is_isolated,
+                        filters_egress_to_node: is_judged_to_node,
+                    })
+                };
                 self.add_row(address.map(own));
             }
             self.found.is_damaged |= isolated != own.len() || judged_to_node != to_node.len();
@@ -252,7 +246,7 @@ impl Reader<'_> {
         }
         for direction in Direction::ALL.into_iter().filter(|_| !stages.is_empty()) {
             for family in Family::ALL {
-                for element in self.elements(&hosts::failsafe_set(direction, family))?.unwrap_or_default() {
+                for element in self.elements(hosts::failsafe_set(direction, family))?.unwrap_or_default() {
                     self.add_row(read_failsafe(direction, &element).map(PolicyRow::Failsafe));
                 }
             }
@@ -272,8 +266,8 @@ impl Reader<'_> {
         let row = HostBinding { stage, direction, interface, own: Vec::new(), otherwise, about };
         let (maps, chain) = hosts::link(&row);
         let is_same = self.take_chain(&chain);
-        let to_identity = |nft_verdict: Option<&NftVerdict>| match nft_verdict {
-            Some(NftVerdict::Goto(chain)) => identity_of(chain).map(|(.., id)| id),
+        let to_identity = |nft_verdict: Option<&Verdict>| match nft_verdict {
+            Some(Verdict::Goto(chain)) => identity_of(chain).map(|(.., id)| id),
             _ => None,
         };
         let mut own = Some(Vec::new());
@@ -288,7 +282,7 @@ impl Reader<'_> {
     fn addresses(&mut self, id: AddressSetId) -> Result<(), KernelError> {
         let mut ranges = Some(Vec::new());
         for set in &peers::address_sets(id) {
-            let without_verdict = |nft_verdict: Option<&NftVerdict>| nft_verdict.is_none().then_some(());
+            let without_verdict = |nft_verdict: Option<&Verdict>| nft_verdict.is_none().then_some(());
             let some = self.elements(set)?.and_then(|elements| read_ranges(elements, without_verdict));
             ranges = ranges.zip(some).map(|(all, some)| [all, some].concat());
         }
@@ -309,7 +303,7 @@ impl Reader<'_> {
         else {
             return Ok(());
         };
-        objects.chains.iter().for_each(|chain| drop(self.chains.remove(&chain.name)));
+        objects.chains.iter().for_each(|chain| drop(self.chains.remove(&*chain.name)));
         let mut seen = BTreeSet::new();
         for (verdict, set) in &objects.members {
             for element in self.elements(set)?.unwrap_or_default() {
@@ -326,9 +320,7 @@ impl Reader<'_> {
         let mut ranges = Some(Vec::new());
         for set in &objects.ranges {
             let some = self.elements(set)?.and_then(|elements| {
-                read_ranges(elements, |nft_verdict: Option<&NftVerdict>| {
-                    stage_verdict(nft_verdict?, direction)
-                })
+                read_ranges(elements, |nft_verdict: Option<&Verdict>| stage_verdict(nft_verdict?, direction))
             });
             ranges = ranges.zip(some).map(|(all, some)| [all, some].concat());
         }
@@ -409,7 +401,7 @@ impl Reader<'_> {
 /// they differ in that "allow" also sets a bit in the packet mark.
 fn read_tier(rules: &[Vec<u8>], direction: Direction, is_last: bool) -> Option<PeerTier> {
     let verdict_for = |rule: &[u8]| match verdict_of(rule)? {
-        NftVerdict::Return if !is_last && data_of(rule, "bitwise").is_none() => Some(None),
+        Verdict::Return if !is_last && data_of(rule, "bitwise").is_none() => Some(None),
         nft_verdict => stage_verdict(&nft_verdict, direction).map(Some),
     };
     let (end, steps) = rules.split_last()?;
@@ -429,12 +421,12 @@ fn comment_of(rule: &[u8]) -> Option<String> {
 /// Returns the target chain of a rule that ends in `goto`.
 fn goes_to(rule: &[u8]) -> Option<String> {
     match verdict_of(rule)? {
-        NftVerdict::Goto(chain) => Some(chain),
+        Verdict::Goto(chain) => Some(chain.into()),
         _ => None,
     }
 }
 
-fn verdict_of(rule: &[u8]) -> Option<NftVerdict> {
+fn verdict_of(rule: &[u8]) -> Option<Verdict> {
     decode_verdict(wire::find(
         wire::find(data_of(rule, "immediate")?, NFTA_IMMEDIATE_DATA)?,
         NFTA_DATA_VERDICT,

@@ -2,32 +2,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tartan_dataplane::nftables::{Chain, Set};
+use tartan_dataplane::policy::rules;
+use tartan_dataplane::policy::rules::hosts::{self, EvaluationPoint};
+use tartan_dataplane::policy::rules::peers::{self, PortMap};
 use tartan_dataplane::policy::{
     AddressSet, AddressSetId, Direction, HostBinding, Identity, IdentityId, PeerSet, PeerSetId, PolicyKey,
     PolicyRow, PolicyTable, Stage, StageVerdict,
 };
 use tartan_dataplane::{Key, Notice, Row, Step};
 
-use super::super::socket::Batch;
+use super::super::elements::RawElement;
+use super::super::writer::{Origin, Transaction, WriteMode};
+use super::ID;
 use super::elements::{
     addresses, binding, epoch_element, failsafe, host_endpoint, local_pod, member, ports, ranges, station,
 };
-use super::hosts::{self, EvaluationPoint};
-use super::layout::{self, Chain, Set};
-use super::peers::{self, PortMap};
 use super::read::TableContents;
-use super::transaction::{Origin, Transaction};
-
-/// Options for building a transaction. They are varied when a rejected transaction is retried.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct WriteMode {
-    /// The table flags (`NFT_TABLE_F_*`).
-    pub(super) flags: u32,
-    /// True to delete the table and recreate it with its current rows, instead of updating it in place.
-    pub(super) recreate: bool,
-    /// True to send each set element in its own message, so that an error identifies the element.
-    pub(super) one_per_message: bool,
-}
 
 /// A change to one row. `new` is `None` for a removal, and `old` is `None` for a creation.
 #[derive(Debug, Clone, Copy)]
@@ -91,9 +82,9 @@ impl<'a> RowChange<'a> {
         match (self.new, self.old) {
             (Some(PolicyRow::Table(table)), _) => {
                 let table = PolicyTable { intact: true, ..table.clone() };
-                Notice::Is(Row::Policy(PolicyRow::Table(table)))
+                Notice::Present(Row::Policy(PolicyRow::Table(table)))
             }
-            (Some(row), _) => Notice::Is(Row::Policy(row.clone())),
+            (Some(row), _) => Notice::Present(Row::Policy(row.clone())),
             (None, old) => Notice::Gone(Key::Policy(old.map_or(PolicyKey::Table, PolicyRow::key))),
         }
     }
@@ -101,12 +92,8 @@ impl<'a> RowChange<'a> {
 
 /// Builds a transaction that updates the existing table. The table row goes first, because all other rows depend on it.
 /// Chains and sets of unused stages are deleted last, because other changes may still remove elements from them.
-pub(super) fn in_place(
-    changes: &[RowChange<'_>],
-    mode: WriteMode,
-    skipped: &BTreeSet<usize>,
-) -> (Batch, Vec<Origin>) {
-    let mut writer = Writer { txn: Transaction::new(mode.one_per_message) };
+pub(super) fn in_place(changes: &[RowChange<'_>], mode: WriteMode, skipped: &BTreeSet<usize>) -> Transaction {
+    let mut writer = Writer { txn: Transaction::new(mode) };
     let steps = || changes.iter().enumerate().filter(|(number, _)| !skipped.contains(number));
     for (number, change) in steps() {
         if let Some(table) = change.table() {
@@ -125,7 +112,7 @@ pub(super) fn in_place(
             writer.remove_unused_stages(Origin::Step(number), table, old);
         }
     }
-    writer.txn.finish()
+    writer.txn
 }
 
 /// Builds a transaction that deletes the table and recreates it from the rows in `found`, with the changes applied.
@@ -133,10 +120,10 @@ pub(super) fn recreate(
     changes: &[RowChange<'_>],
     mode: WriteMode,
     found: Option<TableContents>,
-) -> (Batch, Vec<Origin>) {
-    let mut txn = Transaction::new(mode.one_per_message);
+) -> Transaction {
+    let mut txn = Transaction::new(mode);
     if found.is_some() {
-        txn.delete_table();
+        txn.at(Origin::Table).delete_table(ID.family, ID.name);
     }
     let found = found.map(|found| found.rows).unwrap_or_default();
     let mut rows: BTreeMap<PolicyKey, PolicyRow> = found.into_iter().map(|row| (row.key(), row)).collect();
@@ -162,7 +149,7 @@ pub(super) fn recreate(
             row => writer.put(origin, row, None),
         }
     }
-    writer.txn.finish()
+    writer.txn
 }
 
 /// Makes rows from a damaged table consistent. A missing identity or peer set that another row refers to is replaced by
@@ -237,55 +224,42 @@ impl Writer {
     /// Writes the table and its static sets and chains. If those are intact and the stages are unchanged, writes only
     /// the epoch, which appears in one set and one rule.
     fn table(&mut self, origin: Origin, table: &PolicyTable, flags: u32, old: Option<&PolicyTable>) {
-        let txn = &mut self.txn;
         if old.is_some_and(|old| old.intact && old.stages == table.stages) {
-            txn.begin(origin);
-            let chain = layout::mark_epoch_chain(table.epoch);
-            txn.empty_chain(&chain.name);
-            txn.fill_chain(&chain);
-            txn.empty_set(layout::EPOCH_SET);
-            txn.element(origin, true, epoch_element(table.epoch));
-            return;
+            self.txn.at(origin).put_chains(ID, &[rules::mark_epoch_chain(table.epoch)]);
+        } else {
+            self.txn.at(Origin::Table).add_table(ID.family, ID.name, flags);
+            let batch = self.txn.at(origin);
+            rules::sets(&table.stages).iter().for_each(|set| batch.add_set(ID, set));
+            // Create default chains only for new stages. Those of existing stages may hold a host endpoint's rules.
+            let is_new = |point: &EvaluationPoint| old.is_none_or(|old| !old.stages.contains(&point.stage));
+            let mut chains = rules::chains(table.epoch, &table.stages);
+            chains.extend(
+                EvaluationPoint::of(&table.stages).filter(is_new).map(EvaluationPoint::default_chain),
+            );
+            batch.put_chains(ID, &chains);
         }
-        txn.begin(Origin::Table);
-        txn.table(flags);
-        txn.begin(origin);
-        let link_maps = EvaluationPoint::of(&table.stages).map(EvaluationPoint::links);
-        let sets = layout::sets().into_iter().chain(link_maps).chain(hosts::failsafe_sets(&table.stages));
-        sets.for_each(|set| txn.set(&set));
-        // Create default chains only for new stages. Those of existing stages may hold a host endpoint's rules.
-        let has = |point: &EvaluationPoint| old.is_some_and(|old| old.stages.contains(&point.stage));
-        let defaults = EvaluationPoint::of(&table.stages)
-            .filter(|point| !has(point))
-            .map(EvaluationPoint::default_chain);
-        let mut chains = layout::chains(table.epoch, &table.stages);
-        chains.extend(defaults);
-        txn.chains(&chains);
-        txn.empty_set(layout::EPOCH_SET);
-        txn.element(origin, true, epoch_element(table.epoch));
+        self.txn.at(origin).empty_set(ID, &rules::EPOCH_SET);
+        self.elements(origin, true, [epoch_element(table.epoch)]);
     }
 
     /// Deletes the chains and sets of host endpoint stages that are no longer in use.
     fn remove_unused_stages(&mut self, origin: Origin, table: &PolicyTable, old: &PolicyTable) {
-        let objects_of = |table: &PolicyTable| {
-            let points = EvaluationPoint::of(&table.stages);
-            let chains = layout::chains(table.epoch, &table.stages).into_iter();
-            let chains = chains.chain(points.map(EvaluationPoint::default_chain)).map(|chain| chain.name);
-            let sets = EvaluationPoint::of(&table.stages)
-                .map(EvaluationPoint::links)
-                .chain(hosts::failsafe_sets(&table.stages));
-            (chains.collect::<BTreeSet<String>>(), sets.map(|set| set.name).collect::<BTreeSet<String>>())
-        };
         if old.stages.is_subset(&table.stages) {
             return;
         }
-        let ((chains, sets), (needed_chains, needed_sets)) = (objects_of(old), objects_of(table));
-        let chains: Vec<&String> = chains.difference(&needed_chains).collect();
-        self.txn.begin(origin);
+        let [mut chains, needed] = [old, table].map(|table| {
+            let defaults = EvaluationPoint::of(&table.stages).map(EvaluationPoint::default_chain);
+            rules::chains(table.epoch, &table.stages).into_iter().chain(defaults).collect::<Vec<_>>()
+        });
+        chains.retain(|chain| needed.iter().all(|other| other.name != chain.name));
+        let (batch, needed_sets) = (self.txn.at(origin), rules::sets(&table.stages));
         // The chains jump to each other, so flush all of them before deleting any.
-        chains.iter().for_each(|chain| self.txn.empty_chain(chain));
-        sets.difference(&needed_sets).for_each(|set| self.txn.delete_set(set));
-        chains.iter().for_each(|chain| self.txn.delete_chain(chain));
+        chains.iter().for_each(|chain| batch.empty_chain(ID, chain));
+        rules::sets(&old.stages)
+            .iter()
+            .filter(|set| !needed_sets.contains(set))
+            .for_each(|set| batch.delete_set(ID, set));
+        chains.iter().for_each(|chain| batch.delete_chain(ID, &chain.name));
     }
 
     fn put(&mut self, origin: Origin, row: &PolicyRow, old: Option<&PolicyRow>) {
@@ -295,144 +269,126 @@ impl Writer {
             PolicyRow::AddressSet(row) => self.put_addresses(origin, row, old),
             PolicyRow::PeerSet(row) => self.put_peer_set(origin, row, old),
             PolicyRow::Identity(row) => self.put_identity(origin, row, old),
-            PolicyRow::HostBinding(row) => self.put_host_endpoint(origin, row),
+            // A host endpoint has few addresses, so its maps are rewritten completely.
+            PolicyRow::HostBinding(row) => {
+                let (maps, chain) = hosts::link(row);
+                self.reset_sets(origin, &maps);
+                self.txn.at(origin).put_chains(ID, &[chain]);
+                self.elements(origin, true, host_endpoint(row));
+            }
             _ => {
-                if let Some(old) = old {
-                    self.elements(origin, false, old);
-                }
-                self.elements(origin, true, row);
+                self.elements(origin, false, old.map(elements_of).unwrap_or_default());
+                self.elements(origin, true, elements_of(row));
             }
         }
     }
 
     /// Writes an address set. Only the ranges that changed are sent, because the set may be large.
     fn put_addresses(&mut self, origin: Origin, row: &AddressSet, old: Option<&PolicyRow>) {
-        let old = match old {
-            Some(PolicyRow::AddressSet(old)) => Some(old),
-            _ => None,
-        };
-        if old.is_none() {
-            self.txn.begin(origin);
-            for set in &peers::address_sets(row.id) {
-                self.txn.set(set);
-                self.txn.empty_set(&set.name);
-            }
+        let old = if let Some(PolicyRow::AddressSet(old)) = old { Some(old) } else { None };
+        match old {
+            Some(old) => self.elements(origin, false, addresses(old, Some(row))),
+            None => self.reset_sets(origin, &peers::address_sets(row.id)),
         }
-        let gone = old.map(|old| addresses(old, Some(row))).unwrap_or_default();
-        gone.into_iter().for_each(|element| self.txn.element(origin, false, element));
-        let new = addresses(row, old);
-        new.into_iter().for_each(|element| self.txn.element(origin, true, element));
+        self.elements(origin, true, addresses(row, old));
     }
 
     /// Writes a peer set's chains and ranges. Its members are separate rows, and are kept.
     fn put_peer_set(&mut self, origin: Origin, row: &PeerSet, old: Option<&PolicyRow>) {
-        let objects = peers::peer_set(row);
-        let before = match old {
-            Some(PolicyRow::PeerSet(old)) => Some(peers::peer_set(old)),
-            _ => None,
-        };
-        self.txn.begin(origin);
-        objects.sets().for_each(|set| self.txn.set(set));
-        objects.ranges.iter().for_each(|set| self.txn.empty_set(&set.name));
-        self.txn.chains(&objects.chains);
-        if let Some(before) = before {
+        let (objects, batch) = (peers::peer_set(row), self.txn.at(origin));
+        objects.sets().for_each(|set| batch.add_set(ID, set));
+        objects.ranges.iter().for_each(|set| batch.empty_set(ID, set));
+        batch.put_chains(ID, &objects.chains);
+        if let Some(PolicyRow::PeerSet(old)) = old {
+            let before = peers::peer_set(old);
             let is_gone = |chain: &&Chain| !objects.chains.iter().any(|other| other.name == chain.name);
-            before.chains.iter().filter(is_gone).for_each(|chain| self.txn.delete_chain(&chain.name));
+            before.chains.iter().filter(is_gone).for_each(|chain| batch.delete_chain(ID, &chain.name));
             let is_gone = |set: &&Set| !objects.sets().any(|other| other == *set);
-            before.sets().filter(is_gone).for_each(|set| self.txn.delete_set(&set.name));
+            before.sets().filter(is_gone).for_each(|set| batch.delete_set(ID, set));
         }
-        ranges(row).into_iter().for_each(|element| self.txn.element(origin, true, element));
+        self.elements(origin, true, ranges(row));
     }
 
     fn put_identity(&mut self, origin: Origin, row: &Identity, old: Option<&PolicyRow>) {
         let maps = PortMap::of(row);
         let chain = peers::identity(row, &maps);
-        let old = match old {
-            Some(PolicyRow::Identity(old)) => Some(old),
-            _ => None,
-        };
-        let name_before = old.map(|old| peers::identity_chain(old.stage, old.direction, old.id));
-        self.txn.begin(origin);
-        name_before.filter(|name| *name != chain.name).iter().for_each(|name| self.txn.delete_chain(name));
-        for map in &maps {
-            let set = map.set(row.id);
-            self.txn.set(&set);
-            self.txn.empty_set(&set.name);
+        let old = if let Some(PolicyRow::Identity(old)) = old { Some(old) } else { None };
+        let old_name = old.map(|old| peers::identity_chain(old.stage, old.direction, old.id));
+        if let Some(name) = old_name.filter(|name| *name != chain.name) {
+            self.txn.at(origin).delete_chain(ID, &name);
         }
-        self.txn.chains(std::slice::from_ref(&chain));
+        maps.iter().for_each(|map| self.reset_sets(origin, &[map.set(row.id)]));
+        let batch = self.txn.at(origin);
+        batch.put_chains(ID, &[chain]);
         let gone = old.map(PortMap::of).unwrap_or_default().into_iter().filter(|map| !maps.contains(map));
-        gone.for_each(|map| self.txn.delete_set(&map.name(row.id)));
-        ports(row).into_iter().for_each(|element| self.txn.element(origin, true, element));
-    }
-
-    /// Writes a host endpoint. It has few addresses, so its maps are rewritten completely.
-    fn put_host_endpoint(&mut self, origin: Origin, row: &HostBinding) {
-        let (maps, chain) = hosts::link(row);
-        self.txn.begin(origin);
-        for map in &maps {
-            self.txn.set(map);
-            self.txn.empty_set(&map.name);
-        }
-        self.txn.chains(std::slice::from_ref(&chain));
-        host_endpoint(row).into_iter().for_each(|element| self.txn.element(origin, true, element));
+        gone.for_each(|map| batch.delete_set(ID, &map.set(row.id)));
+        self.elements(origin, true, ports(row));
     }
 
     fn remove(&mut self, origin: Origin, row: &PolicyRow) {
         match row {
             PolicyRow::Table(_) => {}
             PolicyRow::AddressSet(row) => {
-                self.txn.begin(origin);
-                peers::address_sets(row.id).iter().for_each(|set| self.txn.delete_set(&set.name));
+                peers::address_sets(row.id).iter().for_each(|set| self.txn.at(origin).delete_set(ID, set));
             }
             PolicyRow::PeerSet(row) => {
-                let objects = peers::peer_set(row);
-                self.txn.begin(origin);
+                let (objects, batch) = (peers::peer_set(row), self.txn.at(origin));
                 // The first chain jumps to the others, so it must be deleted first.
-                objects.chains.iter().for_each(|chain| self.txn.delete_chain(&chain.name));
-                objects.sets().for_each(|set| self.txn.delete_set(&set.name));
+                objects.chains.iter().for_each(|chain| batch.delete_chain(ID, &chain.name));
+                objects.sets().for_each(|set| batch.delete_set(ID, set));
             }
             PolicyRow::Identity(row) => {
-                self.txn.begin(origin);
-                self.txn.delete_chain(&peers::identity_chain(row.stage, row.direction, row.id));
-                PortMap::of(row).iter().for_each(|map| self.txn.delete_set(&map.name(row.id)));
+                let batch = self.txn.at(origin);
+                batch.delete_chain(ID, &peers::identity_chain(row.stage, row.direction, row.id));
+                PortMap::of(row).iter().for_each(|map| batch.delete_set(ID, &map.set(row.id)));
             }
             PolicyRow::HostBinding(row) => self.remove_host_endpoint(origin, row),
-            _ => self.elements(origin, false, row),
+            _ => self.elements(origin, false, elements_of(row)),
         }
     }
 
     /// Removes a host endpoint. The default chain, which serves all other links, is reset instead of deleted.
     fn remove_host_endpoint(&mut self, origin: Origin, row: &HostBinding) {
-        let (maps, chain) = hosts::link(row);
-        let without_addresses = HostBinding { own: Vec::new(), ..row.clone() };
-        host_endpoint(&without_addresses)
-            .into_iter()
-            .for_each(|element| self.txn.element(origin, false, element));
-        self.txn.begin(origin);
+        self.elements(origin, false, host_endpoint(&HostBinding { own: Vec::new(), ..row.clone() }));
+        let ((maps, chain), batch) = (hosts::link(row), self.txn.at(origin));
         if row.interface.is_some() {
-            self.txn.delete_chain(&chain.name);
+            batch.delete_chain(ID, &chain.name);
         } else {
-            let point = EvaluationPoint { stage: row.stage, direction: row.direction };
-            self.txn.chains(&[point.default_chain()]);
+            batch.put_chains(
+                ID,
+                &[EvaluationPoint { stage: row.stage, direction: row.direction }.default_chain()],
+            );
         }
-        maps.iter().for_each(|map| self.txn.delete_set(&map.name));
+        maps.iter().for_each(|map| batch.delete_set(ID, map));
     }
 
-    fn elements(&mut self, origin: Origin, add: bool, row: &PolicyRow) {
-        match row {
-            // If the peer set does not exist, its nftables sets do not either, and the kernel rejects the element.
-            PolicyRow::PeerSetEntry(row) => self.txn.element(origin, add, member(row)),
-            PolicyRow::AddressBinding(row) => self.txn.element(origin, add, binding(row)),
-            PolicyRow::Own(row) => {
-                local_pod(row).into_iter().for_each(|element| self.txn.element(origin, add, element));
-            }
-            PolicyRow::Station(mac) => self.txn.element(origin, add, station(*mac)),
-            PolicyRow::Failsafe(row) => self.txn.element(origin, add, failsafe(row)),
-            PolicyRow::Table(_)
-            | PolicyRow::AddressSet(_)
-            | PolicyRow::PeerSet(_)
-            | PolicyRow::Identity(_)
-            | PolicyRow::HostBinding(_) => {}
+    /// Creates sets, or empties them if they exist.
+    fn reset_sets(&mut self, origin: Origin, sets: &[Set]) {
+        let batch = self.txn.at(origin);
+        for set in sets {
+            batch.add_set(ID, set);
+            batch.empty_set(ID, set);
         }
+    }
+
+    fn elements(&mut self, origin: Origin, add: bool, elements: impl IntoIterator<Item = RawElement>) {
+        elements.into_iter().for_each(|element| self.txn.element(origin, add, ID, element));
+    }
+}
+
+/// Returns the elements of a row that has no set or chain of its own.
+fn elements_of(row: &PolicyRow) -> Vec<RawElement> {
+    match row {
+        // If the peer set does not exist, its nftables sets do not either, and the kernel rejects the element.
+        PolicyRow::PeerSetEntry(row) => vec![member(row)],
+        PolicyRow::AddressBinding(row) => vec![binding(row)],
+        PolicyRow::Own(row) => local_pod(row),
+        PolicyRow::Station(mac) => vec![station(*mac)],
+        PolicyRow::Failsafe(row) => vec![failsafe(row)],
+        PolicyRow::Table(_)
+        | PolicyRow::AddressSet(_)
+        | PolicyRow::PeerSet(_)
+        | PolicyRow::Identity(_)
+        | PolicyRow::HostBinding(_) => Vec::new(),
     }
 }

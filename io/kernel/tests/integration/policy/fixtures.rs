@@ -89,7 +89,7 @@ pub(crate) fn member(peers: u64, address: &str) -> Row {
     Row::Policy(PolicyRow::PeerSetEntry(PeerSetEntry {
         set: PeerSetId(peers),
         address: ip(address),
-        judgement,
+        verdict: judgement,
     }))
 }
 
@@ -136,7 +136,7 @@ pub(crate) fn local_pod(address: &str) -> Row {
     Row::Policy(PolicyRow::Own(LocalPodAddress {
         address: ip(address),
         is_isolated: true,
-        is_judged_to_node: true,
+        filters_egress_to_node: true,
     }))
 }
 

@@ -38,7 +38,7 @@ fn all() -> Vec<Row> {
     };
     let denied = |id, address| {
         let (set, address) = (PeerSetId(id), ip(address));
-        Row::Policy(PolicyRow::PeerSetEntry(PeerSetEntry { set, address, judgement: deny }))
+        Row::Policy(PolicyRow::PeerSetEntry(PeerSetEntry { set, address, verdict: deny }))
     };
     let clients = PortClass::ALL;
     let class =
@@ -98,7 +98,7 @@ fn with_hosts() -> Vec<Row> {
     let range = vec![(ip("10.0.0.0"), ip("10.0.0.255"), deny), (ip("fd00::"), ip("fd00::f"), undecided)];
     let entry = |set, address, judgement| {
         let (set, address) = (PeerSetId(set), ip(address));
-        Row::Policy(PolicyRow::PeerSetEntry(PeerSetEntry { set, address, judgement }))
+        Row::Policy(PolicyRow::PeerSetEntry(PeerSetEntry { set, address, verdict: judgement }))
     };
     let class = |protocol, (first, last), clients, peers| PortClass {
         protocol,
@@ -379,7 +379,7 @@ fn rows_are_updated_in_place() {
             PolicyRow::Table(row) => row.epoch = Epoch::of(9),
             PolicyRow::PeerSet(row) => row.ranges.truncate(1),
             PolicyRow::PeerSetEntry(row) => {
-                row.judgement = match row.judgement {
+                row.verdict = match row.verdict {
                     StageVerdict::Deny => StageVerdict::Allow,
                     _ => StageVerdict::Deny,
                 }
@@ -434,11 +434,11 @@ fn transaction_is_atomic() {
     assert_eq!(read(&mut kernel), all());
     assert_eq!(kernel.read(&[]).unwrap().rows.get(&link.key()), None);
     // The in-memory model of the kernel rejects the same step.
-    assert_eq!(host.act(&steps[2]), Err(StepError::NoRuleset));
+    assert_eq!(host.apply_step(&steps[2]), Err(StepError::NoRuleset));
     // Neither the model nor the kernel deletes a row that another row refers to.
     for row in [peer_set(1, Ingress, &[]), identity(7, Ingress, &[], 1)] {
         let step = remove(row);
-        assert!(matches!(host.act(&step), Err(StepError::Kernel { errno: libc::EBUSY, .. })));
+        assert!(matches!(host.apply_step(&step), Err(StepError::Kernel { errno: libc::EBUSY, .. })));
         assert!(matches!(kernel.apply(&[step])[..], [Err(StepError::Kernel { errno: libc::EBUSY, .. })]));
     }
     // Removing a row that does not exist succeeds.

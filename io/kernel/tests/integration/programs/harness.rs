@@ -8,8 +8,9 @@ use std::time::Duration;
 use etherparse::PacketBuilder;
 use libbpf_rs::query::{ProgInfoIter, ProgInfoQueryOptions};
 use libbpf_rs::{MapCore, MapHandle};
+use tartan_dataplane::antispoof::{MACS, SOURCES};
 use tartan_dataplane::nftables::TableFamily;
-use tartan_dataplane::{Element, ElementValue, Link, Parts, Row, Ruleset, Step};
+use tartan_dataplane::{Link, Parts, Row, Ruleset, Step};
 use tartan_kernel::{Kernel, PROGRAMS, PacketSocket, Pins, Rtnl, netns};
 use tartan_model::Mac;
 
@@ -88,16 +89,13 @@ pub(crate) fn index(scratch: &Scratch) -> u32 {
 }
 
 pub(crate) fn ruleset() -> Row {
-    Row::Ruleset(Ruleset { intact: true, parts: Some(Parts::default()), refuses_plain: false })
+    Row::Ruleset(Ruleset::of(Parts::default()))
 }
 
 /// Returns the set element that allows the pod to send from an address.
 pub(crate) fn source(address: &str) -> Row {
-    element(ElementValue::Source(ifname(LINK), Mac::from_bytes(MAC), address.parse().unwrap()))
-}
-
-pub(crate) fn element(value: ElementValue) -> Row {
-    Row::Element(Element { table: TableFamily::Inet, value })
+    SOURCES
+        .element(TableFamily::Inet, (ifname(LINK), Mac::from_bytes(MAC), address.parse::<IpAddr>().unwrap()))
 }
 
 /// Starts an agent that uses the BPF programs, and creates a pod that may send from 10.1.0.2. Returns the agent's
@@ -113,7 +111,7 @@ pub(crate) fn start_guarded_pod(scratch: &Scratch, folder: &RunDir) -> (Kernel, 
     netns::run_in(inside.as_fd(), disable_ipv6).unwrap().unwrap();
     let token = kernel.adopt(inside.try_clone().unwrap());
     let link = Row::Link(Link { up: true, ..veth(LINK, token, "eth0") });
-    let mac = element(ElementValue::Mac(ifname(LINK), Mac::from_bytes(MAC)));
+    let mac = MACS.element(TableFamily::Inet, (ifname(LINK), Mac::from_bytes(MAC)));
     let steps: Vec<Step> = [ruleset(), mac, source("10.1.0.2"), link].map(create).into();
     assert_eq!(kernel.apply(&steps), vec![Ok(()); steps.len()]);
     Rtnl::open_in(inside.as_fd()).unwrap().set_up(&ifname("eth0")).unwrap();

@@ -9,11 +9,13 @@ use std::net::{IpAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use harness::{
-    LINK, MAC, NODE, Sender, classifier, element, in_node_namespace, index, ruleset, source,
-    start_guarded_pod, switch_to_nftables,
+    LINK, MAC, NODE, Sender, classifier, in_node_namespace, index, ruleset, source, start_guarded_pod,
+    switch_to_nftables,
 };
 use libbpf_rs::MapCore;
-use tartan_dataplane::{ElementValue, Protocol, Row, Step};
+use tartan_dataplane::antispoof::{NODES, TUNNEL_PORTS};
+use tartan_dataplane::nftables::TableFamily;
+use tartan_dataplane::{Protocol, Row, Step};
 use tartan_kernel::{BpfError, PROGRAMS, Pins, netns};
 
 use crate::common::{Scratch, create, remove, run_in_netns};
@@ -104,8 +106,8 @@ fn tunnel_packets_pass_while_their_source_is_a_node() {
     in_node_namespace(|scratch, folder| {
         let mut kernel = folder.kernel(scratch);
         kernel.read(&[]).unwrap();
-        let node = |address: &str| element(ElementValue::Node(address.parse().unwrap()));
-        let tunnel = element(ElementValue::Tunnel(Protocol::Udp, 9999));
+        let node = |address: &str| NODES.element(TableFamily::Inet, (address.parse::<IpAddr>().unwrap(),));
+        let tunnel = TUNNEL_PORTS.element(TableFamily::Inet, (Protocol::Udp, 9999_u16));
         assert_eq!(kernel.apply(&[create(ruleset()), create(tunnel)]), [Ok(()), Ok(())]);
         let outside = Scratch::new();
         let peer = ["peer", "name", "eth0", "netns", &outside.name];

@@ -1,4 +1,4 @@
-//! Collects what the watches report about pools, nodes and Services, and passes it to the [`Assigner`](super::Assigner).
+//! Collects what the watches report about pools, nodes and Services for the [`Assigner`](super::Assigner).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -18,11 +18,11 @@ use crate::cluster::kube::connection::Connection;
 use crate::cluster::kube::services::Service;
 use crate::cluster::kube::writer::Follow;
 
-/// The inputs of the thread, which starts when the first pool for load balancers is known.
+/// The inputs of the assigner thread. The thread starts when the first IPPool for load balancers appears.
 #[derive(Default)]
 pub(crate) struct Feed {
     settings: Settings,
-    /// What the thread was told last.
+    /// The settings and the node count that were last sent to the thread.
     sent: Option<(Settings, usize)>,
     /// The names of the Services of type LoadBalancer.
     services: BTreeSet<String>,
@@ -83,8 +83,8 @@ impl Feed {
         }
     }
 
-    /// Passes changed settings on. Call it only after the initial sync, because incomplete settings could assign a reserved
-    /// address. The first time that a pool exists, returns a function that starts the thread.
+    /// Sends changed settings to the thread. Call it only after the initial sync, because incomplete settings could
+    /// assign a reserved address. When the first pool appears, returns a function that starts the thread.
     pub(crate) fn flush(&mut self, node: &str, nodes: usize, connection: &Arc<Connection>) -> Option<Follow> {
         if mem::take(&mut self.are_node_addresses_stale) {
             let all = self.node_addresses.values().flatten().copied();
@@ -113,7 +113,7 @@ impl Feed {
     }
 
     fn send(&self, change: Change) {
-        // Nobody receives it only if the agent is stopping.
+        // Sending fails only if the agent is stopping.
         let _ = self.changes.as_ref().map(|changes| changes.send(change));
     }
 }

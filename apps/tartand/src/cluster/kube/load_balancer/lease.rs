@@ -1,4 +1,4 @@
-//! Elects the one agent that assigns LoadBalancer addresses, with a Lease.
+//! Uses a Kubernetes Lease to elect the one agent that assigns LoadBalancer addresses.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -18,9 +18,11 @@ const DURATION: Duration = Duration::from_secs(15);
 const RENEW_DEADLINE: Duration = Duration::from_secs(10);
 /// The interval between renewals, and between checks of a Lease that seems to have expired.
 const RENEW_INTERVAL: Duration = Duration::from_secs(3);
-/// The other agents check a healthy Lease less often by one interval per this many nodes, which bounds their total rate.
+/// For every this many nodes, agents that do not hold the Lease wait on average one more [`RENEW_INTERVAL`] between
+/// checks. This bounds the request rate of the whole cluster.
 const NODES_PER_STEP: usize = 10;
-/// The annotation that lists the agents that check at every interval, however large the cluster is. A new holder clears it.
+/// The annotation that lists the standby agents, which check the Lease at every [`RENEW_INTERVAL`] regardless of the
+/// cluster's size. A new holder clears it.
 const STANDBYS: &str = "tartan.dev/standbys";
 const MAX_STANDBYS: usize = 2;
 
@@ -48,7 +50,7 @@ impl Lease {
     }
 }
 
-/// Returns a Lease that replaces `found`.
+/// Builds the Lease object to write. With `found`, the write succeeds only if that version is still current.
 fn object(found: Option<&Lease>, holder: Option<&str>, renewed: Option<&str>, standbys: &[&str]) -> Value {
     let version = found.map(|lease| &lease.metadata.resource_version);
     json!({
@@ -59,11 +61,11 @@ fn object(found: Option<&Lease>, holder: Option<&str>, renewed: Option<&str>, st
     })
 }
 
-/// This agent's part in the election.
+/// This agent's state in the leader election.
 pub(super) struct Election {
-    /// The name of this node. A restarted agent therefore continues at once.
+    /// This node's name, used as the holder identity so that a restarted agent regains its Lease at once.
     identity: String,
-    /// The version of the Lease that was seen last, and since when.
+    /// The last seen `resourceVersion` of the Lease, and the time when it was first seen.
     seen: Option<(String, Instant)>,
     leads_until: Option<Instant>,
 }
@@ -101,7 +103,7 @@ impl Election {
                 self.leads_until = None;
                 let (holder, renewed) =
                     (found.spec.holder_identity.as_deref(), found.spec.renew_time.as_deref());
-                // The holder's clock only decides how soon to look again.
+                // The holder's timestamp only affects how soon to check again, never whether the Lease has expired.
                 let age = renewed.and_then(|time| humantime::parse_rfc3339(time).ok()?.elapsed().ok());
                 let (mut standbys, steps) =
                     (found.standbys(), u32::try_from(nodes / NODES_PER_STEP).unwrap_or_default());
@@ -135,8 +137,8 @@ impl Election {
     }
 }
 
-/// Returns how long an agent waits until it checks the Lease again. Agents start together, so each wait is random. Otherwise
-/// a large cluster would go minutes without a check if the standbys failed together with the holder.
+/// Returns how long an agent waits before it checks the Lease again. The wait is random because agents start together.
+/// Otherwise a large cluster could go minutes without a check if the standbys failed together with the holder.
 fn follower_wait(steps: u32, random: u64) -> Duration {
     let longest = u64::try_from((RENEW_INTERVAL * 2 * steps).as_millis()).unwrap_or(u64::MAX);
     RENEW_INTERVAL + Duration::from_millis(random.checked_rem(longest).unwrap_or_default())

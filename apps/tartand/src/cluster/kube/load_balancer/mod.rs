@@ -1,5 +1,5 @@
-//! Gives Services of type LoadBalancer addresses from the IPPools that allow this. The thread runs only in clusters that have such
-//! a pool, and writes only on the agent that holds the Lease.
+//! Assigns addresses to Services of type LoadBalancer, from the IPPools that allow this use. The thread runs only in
+//! clusters that have such a pool, and only the agent that holds the Lease writes.
 
 mod feed;
 mod lease;
@@ -33,9 +33,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The time for which the thread sleeps while there is no pool.
 const IDLE: Duration = Duration::from_secs(3600);
 
-/// A message to the thread.
+/// A message to the assigner thread.
 enum Change {
-    /// The pools and their rules, and the number of nodes.
+    /// New settings, and the number of nodes in the cluster.
     Settings(Settings, usize),
     /// A Service of type LoadBalancer or a Namespace has changed, or a Service was deleted.
     Services,
@@ -47,20 +47,19 @@ struct Namespace {
     metadata: KubeMeta,
 }
 
-/// The thread.
 struct Assigner {
     client: KubeClient,
     connection: Arc<Connection>,
     election: Election,
     settings: Settings,
     nodes: usize,
-    /// The Services have to be compared with the pools again.
+    /// True if the Services' addresses must be recomputed.
     is_stale: bool,
-    /// The problems that have an Event already, each with the UID of its Service.
+    /// The problems for which an Event was already posted, as pairs of Service UID and message.
     reported: BTreeSet<(String, String)>,
     /// The addresses that each Service had after the last assignment, by its UID.
     assigned: BTreeMap<String, Vec<IpAddr>>,
-    /// The UIDs of the Services that have an Event about another controller.
+    /// The UIDs of the Services for which an Event about a competing controller was already posted.
     contested: BTreeSet<String>,
     failure: Option<String>,
 }
@@ -113,7 +112,7 @@ impl Assigner {
 
     fn work(&mut self, elect_at: &mut Instant) -> Result<(), KubeError> {
         if *elect_at <= Instant::now() {
-            // The watches report an outage, and find out when it ends.
+            // Do not report an outage here. The watches report it, and detect when it ends.
             if !self.client.is_reachable() {
                 *elect_at = Instant::now() + RETRY_INTERVAL;
                 return Ok(());
@@ -127,9 +126,10 @@ impl Assigner {
         Ok(())
     }
 
-    /// Writes the addresses that differ from the plan. Returns false if that has to be repeated.
+    /// Computes the Services' addresses, and writes those that differ. Returns false if it must run again.
     fn assign(&mut self) -> Result<bool, KubeError> {
-        // A watch may not have reported the last addresses that this agent or the previous holder assigned.
+        // List the Services afresh: the watch may not yet have reported the addresses that were assigned last, by this
+        // agent or by the previous Lease holder.
         let services: Vec<Service> = self.client.list(&resources::services())?;
         let mut namespaces = BTreeMap::new();
         if self.settings.selects_namespaces() {
@@ -165,7 +165,8 @@ impl Assigner {
         refusal.map_or(Ok(is_complete), Err)
     }
 
-    /// Posts one Event for each Service whose address another controller has replaced, or that loses another controller's.
+    /// Posts one Event for each Service that another controller also assigns addresses to: either that controller has
+    /// replaced Tartan's address, or Tartan is about to replace that controller's.
     fn report_other_controllers(&mut self, services: &[Service], assignments: &[Assignment<'_>]) {
         let mut before = std::mem::take(&mut self.assigned);
         let planned: BTreeMap<&str, &Assignment<'_>> =
@@ -195,7 +196,7 @@ impl Assigner {
         }
     }
 
-    /// Writes a Service's addresses unless it has them. Returns false if the Service has changed since it was read.
+    /// Writes a Service's addresses if they differ. Returns false if the Service has changed since it was read.
     fn write(&self, Assignment { service, addresses, .. }: &Assignment<'_>) -> Result<bool, KubeError> {
         let wanted: Vec<_> =
             service.families().iter().filter_map(|family| addresses.get(family)).copied().collect();

@@ -1,5 +1,5 @@
-//! Chooses the addresses of Services of type LoadBalancer. The status of the Services is the only record of what is assigned, so
-//! an address is released with its Service.
+//! Chooses the addresses of Services of type LoadBalancer. The Services' status is the only record of assigned
+//! addresses, so deleting a Service releases its address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ use crate::cluster::kube::services::Service;
 
 /// The `loadBalancerClass` of the Services that ask for an address from an IPPool.
 const CLASS: &str = "calico";
-/// Calico's annotations. Each is a JSON list.
+/// Calico's annotations that request addresses or pools, as JSON lists.
 const ADDRESSES: &str = "projectcalico.org/loadBalancerIPs";
 const POOLS: [(Family, &str); 2] =
     [(Family::Ipv4, "projectcalico.org/ipv4pools"), (Family::Ipv6, "projectcalico.org/ipv6pools")];
@@ -22,13 +22,13 @@ const POOLS: [(Family, &str); 2] =
 pub(super) struct Settings {
     /// All IPPools, by name.
     pub(super) pools: BTreeMap<String, IpPoolSpec>,
-    /// The ranges of each IPReservation. A Service gets an address from them only by asking for it.
+    /// The ranges of each IPReservation. A Service gets a reserved address only if it requests that exact address.
     pub(super) reserved: BTreeMap<String, Vec<Cidr>>,
     /// The pools of each ClusterNetwork.
     pub(super) networks: BTreeMap<String, Vec<Cidr>>,
     /// The addresses of nodes that lie in a pool for load balancers.
     pub(super) node_addresses: BTreeSet<IpAddr>,
-    /// True if a Service needs the class, one of the annotations, or `spec.loadBalancerIP`.
+    /// True if only Services with the [`CLASS`], a Calico annotation or `spec.loadBalancerIP` get an address.
     pub(super) only_on_request: bool,
 }
 
@@ -60,7 +60,7 @@ pub(super) struct Assignment<'a> {
     pub(super) problems: Vec<Problem>,
 }
 
-/// What a Service asks for in one family.
+/// What a Service requests for one address family.
 enum Request {
     Address(IpAddr),
     Pools(Vec<String>),
@@ -91,7 +91,7 @@ impl Settings {
         self.ranges().filter(move |(_, range, spec)| range.family() == family && !spec.disabled)
     }
 
-    /// Returns the addresses of pods and nodes. A Service with one of them would take over their traffic.
+    /// Returns the addresses of pods and nodes. Assigning one of them to a Service would hijack its traffic.
     fn occupied(&self) -> impl Iterator<Item = Cidr> {
         let pools = self.pools.values().filter(|spec| spec.is_for_pods() && !spec.disabled);
         let of_pods = pools.filter_map(|spec| spec.cidr).chain(self.networks.values().flatten().copied());
@@ -103,7 +103,7 @@ impl Settings {
         let mut keys = POOLS.map(|(_, key)| key).into_iter().chain([ADDRESSES]);
         let asks = keys.any(|key| service.annotation(key).is_some());
         let is_wanted = !self.only_on_request || service.requested_address().is_some();
-        // Another controller, such as a cloud provider's, has been faster.
+        // An address outside the pools means that another controller, such as a cloud provider's, was faster.
         let is_foreign = |ingress: Option<IpAddr>| ingress.is_none_or(|it| !self.contains(it));
         service.is_load_balancer()
             && match service.class() {
@@ -112,7 +112,7 @@ impl Settings {
             }
     }
 
-    /// Returns the ranges from which a Service may get any address of a family.
+    /// Returns the ranges to choose from if a Service requests no specific address. `labels` are its namespace's.
     fn candidates(
         &self,
         request: &Request,
@@ -136,7 +136,8 @@ impl Settings {
         if ranges.is_empty() { Err(Problem::NoPool(family)) } else { Ok(ranges) }
     }
 
-    /// Returns true if a Service that has an address can keep it. It can when its pool is disabled or deleted.
+    /// Returns true if a Service's current address still satisfies its request. Disabling or deleting a pool does not
+    /// revoke an address, unless the Service requests a deleted pool explicitly.
     fn still_fits(&self, request: &Request, address: IpAddr) -> bool {
         match request {
             Request::Address(wanted) => *wanted == address,
@@ -173,7 +174,8 @@ impl Settings {
     }
 }
 
-/// Returns the lowest free address of a range. Its first address comes last, because some clients take it for a network's.
+/// Returns the lowest free address of a range. The range's first address is used last, because some clients treat it as
+/// a network address.
 fn free_address(range: Cidr, excluded: &[Cidr], used: &BTreeSet<IpAddr>) -> Option<IpAddr> {
     let mut position = 1;
     while let Some(address) = range.nth(position) {
@@ -196,7 +198,7 @@ fn list(service: &Service, key: &'static str) -> Result<Vec<String>, Problem> {
         .map_or(Ok(Vec::new()), |text| serde_json::from_str(text).map_err(|_| Problem::BadAnnotation(key)))
 }
 
-/// Returns what a Service asks for in each of its families.
+/// Returns what a Service requests for each of its address families.
 fn requests(service: &Service) -> Result<BTreeMap<Family, Request>, Problem> {
     let families = service.families();
     let mut texts = list(service, ADDRESSES)?;
@@ -218,8 +220,8 @@ fn requests(service: &Service) -> Result<BTreeMap<Family, Request>, Problem> {
 
 /// Returns the addresses that the managed Services should have. `namespaces` has the labels of each namespace.
 ///
-/// A Service keeps its address while it cannot get the one that it asks for. If two Services have the same address, the older one
-/// keeps it.
+/// A Service keeps its current address while the address that it requests is unavailable. If two Services have the same
+/// address, the older one keeps it.
 pub(super) fn plan<'a>(
     settings: &Settings,
     services: &'a [Service],
@@ -235,7 +237,7 @@ pub(super) fn plan<'a>(
         let families = service.families();
         for address in service.ingress().flatten().filter(|address| families.contains(&Family::of(*address)))
         {
-            // Another Service's external address does not take this one away.
+            // Keep the address unless an older managed Service has it. Unmanaged Services do not count.
             let is_taken = || {
                 assignments.iter().any(|it: &Assignment<'_>| it.addresses.values().any(|it| *it == address))
             };
@@ -252,7 +254,7 @@ pub(super) fn plan<'a>(
         assignments.push(assignment);
     }
     used.extend(managed.iter().flat_map(|service| service.addresses()));
-    // An address that a Service asks for must not go to one that takes any.
+    // Serve requests for specific addresses first, so that Services without a preference cannot take those addresses.
     open.sort_by_key(|(.., request)| !matches!(request, Request::Address(_)));
     let (no_labels, mut assigned) = (BTreeMap::new(), BTreeSet::new());
     for (index, family, request) in open {
@@ -333,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn the_field_for_an_address_counts_as_a_request() {
+    fn load_balancer_ip_counts_as_a_request() {
         let settings = Settings { only_on_request: true, ..two_families() };
         let services =
             [plain("a", &[]), service("b", &json!({}), &json!({"loadBalancerIP": "198.51.100.2"}), &[])];

@@ -1,0 +1,57 @@
+//! Reads the answers of older agents: recognizes what they do not know, and adds the fields that they do not send.
+
+use serde_json::{Value, json};
+use tartan_api::rpc::{Failure, Request};
+
+/// Returns the answer with the missing fields derived from those that it has.
+pub(crate) fn completed(request: &Request, mut answer: Value) -> Value {
+    match request {
+        Request::Status => {
+            let state = |healthy: &Value| json!(if *healthy == true { "healthy" } else { "unhealthy" });
+            derive(&mut answer, "state", "healthy", state);
+            let mechanism = |guards: &Value| json!(if *guards == "programs" { "bpf" } else { "nftables" });
+            derive(&mut answer, "guarded_by", "guards", mechanism);
+        }
+        Request::Peers => {
+            for peer in answer.as_array_mut().into_iter().flatten() {
+                derive(peer, "encrypted", "sealed", Value::clone);
+                derive(peer, "rejected_paths", "blocked", Value::clone);
+                derive(peer, "reachable", "health", |health| json!(*health == "works"));
+            }
+        }
+        Request::Explain(_) => derive(&mut answer, "encrypted", "sealed", Value::clone),
+        Request::Plan { objects } if !objects.is_empty() && answer.get("outages").is_none() => {
+            if let Some(notes) = answer.get_mut("notes").and_then(Value::as_array_mut) {
+                notes.push(json!("the agent runs an older release, which cannot predict outages"));
+            }
+        }
+        _ => {}
+    }
+    answer
+}
+
+fn derive(object: &mut Value, field: &str, source: &str, convert: impl Fn(&Value) -> Value) {
+    if let Some((value, object)) = object.get(source).map(convert).zip(object.as_object_mut()) {
+        object.entry(field).or_insert(value);
+    }
+}
+
+/// Returns true if an agent has refused a request that its release does not know.
+pub(crate) fn is_unknown_request(error: &anyhow::Error) -> bool {
+    says(error, "unknown variant")
+}
+
+/// Returns true if an agent has refused a request because one of its objects has an unknown kind.
+pub(crate) fn has_unknown_object(error: &anyhow::Error) -> bool {
+    says(error, "untagged enum Object")
+}
+
+/// Whether an agent has refused a request because it does not know Services.
+pub(crate) fn knows_no_services(error: &anyhow::Error) -> bool {
+    says(error, "unknown variant `Service`")
+}
+
+/// Older agents have no error codes for these cases, only serde's messages.
+fn says(error: &anyhow::Error, words: &str) -> bool {
+    error.downcast_ref::<Failure>().is_some_and(|failure| failure.message.contains(words))
+}

@@ -1,0 +1,89 @@
+//! Reaches the agent of another machine through the user's own `ssh`, so that no node has to open a port.
+
+use std::fmt;
+use std::process::Command;
+use std::str::FromStr;
+
+use anyhow::{Context, Result};
+use tartan_api::rpc::{Answer, Failure, FailureCode, Request};
+
+use crate::client::subprocess;
+
+/// Several hosts are asked at once, so `ssh` must not prompt.
+const OPTIONS: [&str; 6] = ["-o", "BatchMode=yes", "-o", "ConnectTimeout=10", "-o", "ServerAliveInterval=10"];
+
+/// A destination as `ssh` takes it: `[USER@]HOST`, or an alias from its configuration.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct SshHost(String);
+
+impl FromStr for SshHost {
+    type Err = &'static str;
+    fn from_str(text: &str) -> Result<SshHost, &'static str> {
+        let is_valid = !text.is_empty()
+            && !text.starts_with('-')
+            && !text.contains(|c: char| c.is_whitespace() || c.is_control());
+        is_valid
+            .then(|| SshHost(text.into()))
+            .ok_or("expected [USER@]HOST; set other options in ~/.ssh/config")
+    }
+}
+
+impl fmt::Display for SshHost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl SshHost {
+    /// Sends a request to the host's agent.
+    ///
+    /// # Errors
+    /// Fails if `ssh` or the agent does not answer.
+    pub(crate) fn call(&self, request: &Request) -> Result<Answer> {
+        let line = serde_json::to_string(request).context("cannot write the request as JSON")? + "\n";
+        let run = |words: &[&str]| {
+            subprocess::output(
+                Command::new("ssh").args(OPTIONS).arg(&self.0).args(words),
+                line.as_bytes(),
+                "ssh",
+            )
+        };
+        let output = match run(&["tartan", "relay"]) {
+            // The agent's socket belongs to root, and many hosts refuse root logins.
+            Err(failure)
+                if failure.message.contains("cannot reach the agent")
+                    && failure.message.contains("Permission denied") =>
+            {
+                let advice = |failure: Failure| Failure {
+                    message: format!(
+                        "{}; log in as root, or allow `sudo tartan relay` without a password",
+                        failure.message
+                    ),
+                    ..failure
+                };
+                run(&["sudo", "-n", "tartan", "relay"]).map_err(advice)?
+            }
+            output => output?,
+        };
+        // A login script may print other lines first.
+        let answer = output.trim_ascii_end().rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
+        let unexpected = |_| Failure {
+            code: FailureCode::TryAgain,
+            message: "`tartan relay` gave an unexpected answer".into(),
+        };
+        Ok(serde_json::from_slice(answer).map_err(unexpected)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_cannot_be_an_option() {
+        assert!("root@n1.example.com".parse::<SshHost>().is_ok());
+        for text in ["", "-oProxyCommand=x", "n1 n2"] {
+            assert!(text.parse::<SshHost>().is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! The flags that every command has: which agents to ask, and how to show their answer.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+use clap::Args;
+use serde::Serialize;
+use tartan_model::NetworkName;
+
+use crate::client::kubectl::Kubectl;
+use crate::client::ssh::SshHost;
+use crate::input::suggest::did_you_mean;
+use crate::input::usage::Usage;
+use crate::output::{Output, json, print, print_text};
+
+/// The heading of the flags that every command has.
+pub(crate) const GLOBAL: &str = "Global options";
+
+/// The environment variable that names the agent's socket.
+const SOCKET_VARIABLE: &str = "TARTAN_SOCKET";
+
+/// Flags that go with every verb, before or behind it.
+#[derive(Debug, Args)]
+pub(crate) struct Shared {
+    /// Output format; yaml is for commands that print objects
+    #[arg(short, long, global = true, help_heading = GLOBAL, value_enum, value_name = "FORMAT", default_value_t)]
+    pub(crate) output: Output,
+    /// The agent's socket [env: TARTAN_SOCKET] [default: /run/tartan/tartand.sock]
+    #[arg(long, global = true, help_heading = GLOBAL, value_name = "PATH")]
+    pub(crate) socket: Option<PathBuf>,
+    /// Query the agents of this lab, or with --node one of them
+    #[arg(long, global = true, help_heading = GLOBAL, value_name = "LAB")]
+    pub(crate) lab: Option<String>,
+    /// The lab node whose agent to query
+    #[arg(long, global = true, help_heading = GLOBAL, value_name = "NODE")]
+    pub(crate) node: Option<String>,
+    /// Query the agents of these machines with ssh; put it after the command and its arguments
+    #[arg(long, global = true, help_heading = GLOBAL, value_name = "HOST", num_args = 1..)]
+    pub(crate) ssh: Vec<SshHost>,
+    /// The cluster whose agents are asked, if kubectl has called the program.
+    #[arg(skip)]
+    pub(crate) cluster: Option<Kubectl>,
+}
+
+impl Shared {
+    /// Returns true if the flags select the agents of a whole lab, of a whole cluster, or of hosts that `ssh` reaches.
+    pub(crate) fn selects_many(&self) -> bool {
+        !self.ssh.is_empty()
+            || self.node.is_none() && self.socket.is_none() && (self.lab.is_some() || self.cluster.is_some())
+    }
+
+    /// Prints an answer as JSON, or else as `text`.
+    pub(crate) fn show(&self, value: &impl Serialize, text: impl FnOnce() -> String) -> Result<()> {
+        match self.output {
+            Output::Json => print(&json(value)?),
+            Output::Table | Output::Wide | Output::Yaml => print_text(&text()),
+        }
+    }
+
+    /// Whether the flags or the environment name an agent by its socket.
+    pub(crate) fn names_socket(&self) -> bool {
+        self.socket.is_some() || self.lab.is_some() || !self.ssh.is_empty() || named_socket().is_some()
+    }
+
+    /// A file of the lab's node that is meant, if one is.
+    ///
+    /// # Errors
+    /// When the names are none.
+    pub(crate) fn lab_file(&self, name: &str) -> Result<Option<PathBuf>, Usage> {
+        let Some((lab, node)) = self.lab.as_ref().zip(self.node.as_ref()) else { return Ok(None) };
+        Ok(Some(socket_in_lab(lab, node)?.with_file_name(name)))
+    }
+
+    /// The socket of the agent that is meant.
+    ///
+    /// # Errors
+    /// When the flags do not say one agent.
+    pub(crate) fn socket(&self) -> Result<PathBuf, Usage> {
+        let usage = |text: &str| Err(Usage(text.into()));
+        match (&self.socket, &self.lab, &self.node) {
+            (Some(_), Some(_), _) => usage("--socket and --lab both select an agent: use only one of them"),
+            (Some(socket), None, None) => Ok(socket.clone()),
+            (None, Some(lab), Some(node)) => socket_in_lab(lab, node),
+            (None, Some(_), None) => usage("--lab requires a node: add --node NODE"),
+            (_, None, Some(_)) => usage("--node requires a lab: add --lab LAB"),
+            (None, None, None) => Ok(named_socket().unwrap_or_else(|| tartan_api::rpc::SOCKET.into())),
+        }
+    }
+}
+
+fn named_socket() -> Option<PathBuf> {
+    std::env::var_os(SOCKET_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from)
+}
+
+pub(crate) fn socket_in_lab(lab: &str, node: &str) -> Result<PathBuf, Usage> {
+    let part = |text: &str| text.parse::<NetworkName>().map_err(|error| Usage(error.to_string()));
+    let folder = Path::new(tartan_rpc::LABS).join(part(lab)?.as_str());
+    let of_node = folder.join(part(node)?.as_str());
+    // Without the right to look, the connection reports that.
+    if of_node.try_exists().is_ok_and(|exists| !exists) && folder.is_dir() {
+        let nodes = nodes_of_lab(lab).unwrap_or_default();
+        return Err(Usage(format!("lab {lab} has no node {node}{}", did_you_mean(node, nodes))));
+    }
+    Ok(of_node.join("tartand.sock"))
+}
+
+/// Returns the names of a lab's nodes.
+pub(crate) fn nodes_of_lab(lab: &str) -> Result<BTreeSet<String>, Usage> {
+    let name = lab.parse::<NetworkName>().map_err(|error| Usage(error.to_string()))?;
+    let entries =
+        fs::read_dir(Path::new(tartan_rpc::LABS).join(name.as_str())).map_err(|error| {
+            match error.kind() {
+                ErrorKind::NotFound => {
+                    Usage(format!("there is no lab {lab}; `tartan lab list` lists the labs"))
+                }
+                _ => Usage(format!("cannot read lab {lab}: {error}; run the command as root")),
+            }
+        })?;
+    // Without the right to look into a directory, the connection to its agent reports that.
+    let nodes = entries.flatten().filter(|entry| {
+        entry.path().is_dir() && entry.path().join("tartand.toml").try_exists().unwrap_or(true)
+    });
+    Ok(nodes.filter_map(|entry| entry.file_name().into_string().ok()).collect())
+}

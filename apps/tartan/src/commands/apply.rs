@@ -1,0 +1,156 @@
+//! `tartan apply`: writes objects, and shows what this node warns of since then.
+
+mod older_nodes;
+
+use std::collections::BTreeSet;
+
+use anyhow::Result;
+use tartan_api::rpc::{Failure, FailureCode, Request};
+use tartan_api::verb::{Applied, ConditionRow, NodeRow, Status};
+use tartan_objects::network::Network;
+use tartan_objects::object::{Object, ObjectKind, PolicyObjectKind};
+
+use crate::client::agent::{Agent, SERVICE};
+use crate::input::prompt::Prompt;
+use crate::output::say;
+
+/// The condition that no network enforces policies.
+const UNENFORCED: &str = "PoliciesNotEnforced";
+/// Policies that are about pods alone, and so only hold in networks with `policy: true`.
+const POLICIES_OF_PODS: [ObjectKind; 5] = [
+    ObjectKind::NetworkPolicy,
+    ObjectKind::Policy(PolicyObjectKind::CalicoNetworkPolicy),
+    ObjectKind::Policy(PolicyObjectKind::ClusterNetworkPolicy),
+    ObjectKind::Policy(PolicyObjectKind::AdminNetworkPolicy),
+    ObjectKind::Policy(PolicyObjectKind::BaselineAdminNetworkPolicy),
+];
+/// Istio's policies, which networks with `serviceMesh: true` enforce, too.
+const OF_ISTIO: ObjectKind = ObjectKind::Policy(PolicyObjectKind::AuthorizationPolicy);
+/// Conditions that come and go by themselves: work that is under way, and what sessions and probes find.
+const PASSING: [&str; 17] = [
+    "BgpSessionDown",
+    "Isolated",
+    "JoinWaits",
+    "KernelOutOfSync",
+    "LearnedRouteNotInstalled",
+    "MorePeers",
+    "NoAddressBlock",
+    "PathFallback",
+    "PeerAgentDown",
+    "PeerLosesPackets",
+    "PeerNotAnswering",
+    "PeerNotEncrypted",
+    "PeerUnhealthy",
+    "PodInterfaceIncomplete",
+    "PolicyNotInForce",
+    "ProxyDoesNotAsk",
+    "RecountWaits",
+];
+
+/// Writes objects and shows what became of them, and if it `waits` returns when every live agent has them in its kernel. New
+/// conditions of this node go to standard error.
+///
+/// # Errors
+/// When the objects are refused, or some agent does not get there.
+pub(crate) fn apply(
+    agent: &Agent,
+    objects: Vec<Object>,
+    waits: bool,
+    prompt: Prompt,
+    show: impl FnOnce(&[Applied]) -> Result<()>,
+) -> Result<()> {
+    older_nodes::check(agent, &objects)?;
+    let kinds: Vec<ObjectKind> = objects.iter().map(Object::kind).collect();
+    let has_policy = kinds.iter().any(|kind| POLICIES_OF_PODS.contains(kind));
+    let before = if objects.iter().any(is_about_networks) { conditions(agent) } else { None };
+    crate::commands::policy::warn_of_unmatched(agent, &objects);
+    let outages = outages(agent, &objects);
+    // Unless the user is asked, these wait until the objects are accepted.
+    let mut warnings: Vec<String> =
+        outages.iter().map(|outage| format!("warning: this {}", outage.message)).collect();
+    prompt.confirm(|| (!warnings.is_empty()).then(|| std::mem::take(&mut warnings).join("\n")))?;
+    let applied: Vec<Applied> = agent.ask_about(objects, |objects| Request::Apply { objects })?;
+    // They are in the store, whatever comes of the rest.
+    show(&applied)?;
+    warnings.iter().for_each(|warning| say(format_args!("{warning}")));
+    let settled = if waits { agent.wait_for_all() } else { Ok(()) };
+    if let Some(before) = before {
+        let mut after = conditions(agent).unwrap_or_default();
+        after.retain(|it| !before.contains(it) && !PASSING.contains(&it.code.as_str()));
+        after.retain(|it| outages.iter().all(|outage| outage.code != it.code));
+        // Policies have a warning of their own, below.
+        after.retain(|it| !has_policy || it.code != UNENFORCED);
+        after.iter().for_each(|it| say(format_args!("warning: {}", it.message)));
+    }
+    settled?;
+    if waits {
+        ask_whether_known(agent, &kinds)?;
+    }
+    if has_policy {
+        let warning =
+            "policies are not enforced: no network has `policy: true`; set it in the ClusterNetwork";
+        warn_unless_any(agent, |network| network.policy, warning)?;
+    }
+    if kinds.contains(&OF_ISTIO) {
+        let warning = "only Istio enforces AuthorizationPolicies: no network has `serviceMesh: true`";
+        warn_unless_any(agent, |network| network.service_mesh, warning)?;
+    }
+    Ok(())
+}
+
+/// Returns the traffic that these objects would cut although policies allow it.
+fn outages(agent: &Agent, objects: &[Object]) -> Vec<ConditionRow> {
+    let is_network = |object: &&Object| matches!(object, Object::ClusterNetwork(_) | Object::IpPool(_));
+    let objects: Vec<Object> = objects.iter().filter(is_network).cloned().collect();
+    if objects.is_empty() {
+        return Vec::new();
+    }
+    // Agents of earlier releases do not know the request. Every other failure shows in the request that follows.
+    agent.ask(&Request::Outages { objects }).unwrap_or_default()
+}
+
+/// Whether an object may bring about conditions of this node, and not only what a policy of Kubernetes does.
+fn is_about_networks(object: &Object) -> bool {
+    let kind = object.kind();
+    matches!(kind, ObjectKind::Policy(_)) || !kind.is_namespaced() && kind != ObjectKind::Namespace
+}
+
+/// Agents of earlier releases leave objects alone whose kinds they do not know, and say that they have everything. Services
+/// are none of them: those agents know no policy that names one.
+fn ask_whether_known(agent: &Agent, kinds: &[ObjectKind]) -> Result<()> {
+    let kinds: Vec<ObjectKind> = kinds.iter().copied().filter(|kind| *kind != SERVICE).collect();
+    if kinds.iter().all(|kind| kind.generation() == 0) {
+        return Ok(());
+    }
+    let nodes: Vec<NodeRow> = agent.ask(&Request::Nodes)?;
+    let lacks = |node: &NodeRow| kinds.iter().any(|kind| kind.generation() > node.knows);
+    let lacking: Vec<&NodeRow> = nodes.iter().filter(|node| node.alive && lacks(node)).collect();
+    let Some(least) = lacking.iter().map(|node| node.knows).min() else { return Ok(()) };
+    let unknown = kinds.iter().filter(|kind| kind.generation() > least).map(ToString::to_string);
+    let unknown: BTreeSet<String> = unknown.collect();
+    let unknown = unknown.into_iter().collect::<Vec<_>>().join(", ");
+    let names = lacking.iter().map(|node| node.name.to_string()).collect::<Vec<_>>().join(", ");
+    let (run, them) = if lacking.len() == 1 { ("runs", "it") } else { ("run", "them") };
+    let message = format!(
+        "the change is stored, but {names} {run} a release that does not support {unknown}; upgrade {them}"
+    );
+    Err(Failure { code: FailureCode::NotSettled, message }.into())
+}
+
+/// What this node says is wrong, if it answers: objects are written all the same.
+fn conditions(agent: &Agent) -> Option<Vec<ConditionRow>> {
+    agent.ask(&Request::Status).ok().map(|status: Status| status.conditions)
+}
+
+/// Warns if there are networks, but none that enforces something.
+fn warn_unless_any(agent: &Agent, enforces: impl Fn(&Network) -> bool, warning: &str) -> Result<()> {
+    let all: Vec<Object> = agent.ask(&Request::Get { kind: ObjectKind::ClusterNetwork, name: None })?;
+    let is_enforcing = |object: &Object| match object {
+        Object::ClusterNetwork(network) => network.resolve().is_ok_and(|network| enforces(&network)),
+        _ => false,
+    };
+    if !all.is_empty() && !all.iter().any(is_enforcing) {
+        say(format_args!("warning: {warning}"));
+    }
+    Ok(())
+}

@@ -1,0 +1,12 @@
+//! The verbs of `kubectl tartan` that are about several nodes, or that work in another way there than on a node.
+
+mod bundle;
+mod helper_pod;
+mod migrate;
+mod relay;
+mod uninstall;
+
+pub(crate) use bundle::bundle;
+pub(crate) use migrate::migrate;
+pub(crate) use relay::relay;
+pub(crate) use uninstall::uninstall;

@@ -1,0 +1,159 @@
+//! `kubectl tartan uninstall`: takes Tartan off the nodes, one after the other, and then out of the cluster.
+//!
+//! An agent that is ended changes nothing on its node, as that is how it is upgraded, too. So each node gets a pod that runs
+//! `tartan uninstall` in the place of the agent.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::ExitCode;
+
+use anyhow::{Context, Result};
+use serde_json::Value;
+use tartan_api::rpc::{Failure, FailureCode, Request};
+use tartan_api::verb::{EndpointRow, Uninstalled};
+
+use super::helper_pod::{Access, HelperPod, wait};
+use crate::args::Uninstall;
+use crate::client::fleet::Fleet;
+use crate::client::kubectl::{Kubectl, NAMESPACE, text};
+use crate::client::target::Shared;
+use crate::commands::uninstall::confirmed;
+use crate::input::usage::Usage;
+use crate::output::table;
+use crate::output::{Output, json, print, print_text, say};
+
+/// The label that keeps the agent off a node. The manifest knows it.
+pub(super) const DISABLED: &str = "tartan.dev/agent=disabled";
+
+/// Uninstalls Tartan from one node or, and then the rest of it, too, from all.
+///
+/// # Errors
+/// When kubectl fails, or a node does not answer in time.
+pub(crate) fn uninstall(cluster: &Kubectl, shared: &Shared, args: &Uninstall) -> Result<ExitCode> {
+    let agents = cluster.get(&["daemonset", "tartan", "--namespace", NAMESPACE]).map_err(missing)?;
+    let nodes = shared.node.clone().map_or_else(|| cluster.nodes(), |node| Ok(BTreeSet::from([node])))?;
+    let plan = cluster.plan(&nodes);
+    if args.dry_run {
+        match shared.output {
+            Output::Json => print(&json(&plan)?)?,
+            _ => print_text(&table::cluster_uninstall_plan(&plan))?,
+        }
+        return Ok(ExitCode::SUCCESS);
+    }
+    say(format_args!("{}", table::cluster_uninstall_plan(&plan).trim_end()));
+    if !args.yes && !confirmed()? {
+        return Err(Usage("not confirmed, so nothing was changed; answer yes, or add --yes".into()).into());
+    }
+    let mut outcomes = BTreeMap::new();
+    for node in nodes {
+        let outcome = cluster.clean(&agents, &node).with_context(|| format!("node {node}"))?;
+        say(format_args!("node {node}: {} items removed", outcome.removed.len()));
+        outcomes.insert(node, outcome);
+    }
+    let is_clean = outcomes.values().all(|outcome| outcome.failed.is_empty());
+    if is_clean && shared.node.is_none() {
+        cluster.remove_rest()?;
+    }
+    match shared.output {
+        Output::Json => print(&json(&outcomes)?)?,
+        _ => print_text(&table::cluster_uninstalled(&outcomes, &plan))?,
+    }
+    Ok(if is_clean { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+impl Kubectl {
+    /// The nodes that have an agent, or had one.
+    fn nodes(&self) -> Result<BTreeSet<String>, Failure> {
+        let states = self.list(&["nodestates"])?;
+        let names = states.iter().filter_map(|state| text(state, "/metadata/name").map(str::to_owned));
+        Ok(names.chain(self.agents()?.into_iter().map(|agent| agent.node)).collect())
+    }
+
+    /// The pods that lose their network, by node, as far as agents answer.
+    fn plan(&self, nodes: &BTreeSet<String>) -> BTreeMap<String, Vec<String>> {
+        let answers = Fleet::of_cluster(self).ask(|agent| agent.ask::<Vec<EndpointRow>>(&Request::Endpoints));
+        // Names the nodes whose pods are missing in the plan.
+        answers.iter().for_each(|answers| drop(answers.check()));
+        let mut pods: BTreeMap<String, Vec<String>> =
+            nodes.iter().map(|node| (node.clone(), Vec::new())).collect();
+        for (node, rows) in answers.into_iter().flat_map(|answers| answers.by_node) {
+            if let Some(pods) = pods.get_mut(&node) {
+                pods.extend(rows.iter().map(|row| row.pod.to_string()));
+            }
+        }
+        pods
+    }
+
+    /// Ends a node's agent, and removes from the node and from the API what is its.
+    pub(super) fn clean(&self, agents: &Value, node: &str) -> Result<Uninstalled> {
+        say(format_args!("node {node}: stopping the agent"));
+        self.run(&["label", "node", node, "--overwrite", DISABLED], &[])?;
+        let late =
+            format!("the agent has not stopped; if the machine no longer exists: kubectl delete node {node}");
+        wait(&late, || Ok(self.agents()?.iter().all(|agent| agent.node != node)))?;
+        say(format_args!("node {node}: removing Tartan"));
+        let pod = HelperPod { agents, node, purpose: "uninstall", access: Access::Agent };
+        let outcome: Uninstalled = pod.run(self, &["uninstall", "--yes", "--output=json"])?;
+        if outcome.failed.is_empty() {
+            self.forget(node)?;
+        }
+        Ok(outcome)
+    }
+
+    /// Deletes the objects of a node's agent.
+    fn forget(&self, node: &str) -> Result<(), Failure> {
+        self.run(&["delete", "nodestates,nodeendpoints", node, "--ignore-not-found"], &[])?;
+        let blocks = self.list(&["addressblocks"])?;
+        let blocks: Vec<&str> = blocks
+            .iter()
+            .filter(|block| text(block, "/spec/nodeName") == Some(node))
+            .filter_map(|block| text(block, "/metadata/name"))
+            .collect();
+        if !blocks.is_empty() {
+            self.run(&[["delete", "addressblocks", "--ignore-not-found"].as_slice(), &blocks].concat(), &[])?;
+        }
+        Ok(())
+    }
+
+    /// Deletes what the manifest created, but the definitions of our kinds: ClusterNetworks would go with them.
+    fn remove_rest(&self) -> Result<(), Failure> {
+        say(format_args!("deleting the namespace {NAMESPACE} and the agents' RBAC permissions"));
+        self.run(&["delete", "clusterrolebinding,clusterrole", "tartan", "--ignore-not-found"], &[])?;
+        let leases =
+            ["delete", "rolebinding,role", "tartan", "--namespace=kube-node-lease", "--ignore-not-found"];
+        self.run(&leases, &[])?;
+        // No agent may come back when the labels go, and with the labels none could after another installation.
+        let agents = ["delete", "daemonset", "tartan", "--namespace", NAMESPACE, "--ignore-not-found"];
+        self.run(&agents, &[])?;
+        if self.list(&["daemonsets", "--all-namespaces"])?.iter().any(runs_by_label) {
+            say(format_args!(
+                "nodes keep the label {DISABLED}, because the DaemonSet of another network plugin selects nodes by that label"
+            ));
+        } else {
+            self.run(&["label", "nodes", "--all", "tartan.dev/agent-"], &[])?;
+        }
+        let namespace = ["delete", "namespace", NAMESPACE, "--ignore-not-found", "--timeout=60s"];
+        match self.run(&namespace, &[]) {
+            // Kubernetes asks every API first whether it has something there.
+            Err(failure) if failure.message.contains("timed out") => say(format_args!(
+                "the namespace {NAMESPACE} will be deleted once all API services respond; some of them may run in pods that have lost their network; check with: kubectl get apiservices"
+            )),
+            outcome => drop(outcome?),
+        }
+        Ok(())
+    }
+}
+
+/// Whether a DaemonSet chooses its nodes by the label, as that of flannel or Calico does while a cluster moves from it.
+pub(super) fn runs_by_label(agents: &Value) -> bool {
+    agents.pointer("/spec/template/spec/nodeSelector/tartan.dev~1agent").is_some()
+}
+
+/// The pods that clean nodes are made from the DaemonSet, which `kubectl delete --filename` may have taken away.
+fn missing(failure: Failure) -> Failure {
+    if !failure.message.contains("(NotFound)") {
+        return failure;
+    }
+    let message = "there is no DaemonSet tartan. If it was deleted, the nodes still have Tartan's interfaces and \
+     files: to remove them, install it again (tartan manifest | kubectl apply -f -), then rerun this command";
+    Failure { code: FailureCode::NotFound, message: message.into() }
+}

@@ -1,0 +1,149 @@
+//! The commands that take something away: objects, and nodes. On a terminal they ask first if pods would be cut off.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::Result;
+use tartan_api::rpc::{Leave, Request};
+use tartan_api::verb::{Applied, ClusterEndpointRow, LeaveResult, NodeRow};
+use tartan_model::Name;
+use tartan_objects::object::{Object, ObjectKind};
+
+use crate::client::agent::{Agent, is_not_found};
+use crate::client::fleet::agent;
+use crate::client::older_agent::knows_no_services;
+use crate::client::target::Shared;
+use crate::commands::get::{checked_name, suggesting};
+use crate::input::files;
+use crate::input::manifest::Reading;
+use crate::input::prompt::{Prompt, pods};
+use crate::output::say;
+use crate::output::table;
+
+/// Deletes one object.
+pub(crate) fn one(
+    shared: &Shared,
+    kind: ObjectKind,
+    name: &str,
+    namespace: Option<&Name>,
+    prompt: Prompt,
+) -> Result<()> {
+    let name = checked_name(kind, name, namespace)?;
+    let agent = agent(shared)?;
+    prompt.confirm(|| consequences(&agent, &[(kind, name.clone())]))?;
+    let outcome = agent.ask::<Applied>(&Request::Delete { kind, name: name.clone() });
+    if let Some(note) = what_stays(&agent, kind, &name) {
+        say(format_args!("note: {note}"));
+    }
+    let applied = outcome.map_err(|error| suggesting(error, &agent, kind, Some(&name)))?;
+    shared.show(&applied, || table::applied(&applied))
+}
+
+/// Deletes what files describe. Missing objects are not an error.
+pub(crate) fn all(
+    shared: &Shared,
+    files: &[PathBuf],
+    namespace: Option<Name>,
+    prompt: Prompt,
+) -> Result<ExitCode> {
+    let agent = agent(shared)?;
+    let (mut deleted, mut failed) = (Vec::new(), None);
+    let objects = files::read(files, &Reading { namespace, ..Reading::default() })?;
+    let names: Vec<(ObjectKind, String)> =
+        objects.iter().map(|object| (object.kind(), object.name())).collect();
+    prompt.confirm(|| consequences(&agent, &names))?;
+    for (kind, name) in names {
+        match agent.ask::<Applied>(&Request::Delete { kind, name: name.clone() }) {
+            Ok(applied) => deleted.push(applied),
+            Err(error) if is_not_found(&error) || knows_no_services(&error) => {
+                say(format_args!("{kind} {name} does not exist"));
+            }
+            Err(error) => {
+                failed = Some(error);
+                break;
+            }
+        }
+    }
+    if failed.is_none() || !deleted.is_empty() {
+        shared.show(&deleted, || deleted.iter().map(table::applied).collect())?;
+    }
+    failed.map_or(Ok(ExitCode::SUCCESS), Err)
+}
+
+/// Takes a node out of the cluster: this one, or the one with this name or ID.
+pub(crate) fn leave(shared: &Shared, node: Option<String>, force: bool, prompt: Prompt) -> Result<ExitCode> {
+    let agent = agent(shared)?;
+    prompt.confirm(|| node_consequence(&agent, node.as_deref()))?;
+    let left: LeaveResult = agent.ask(&Request::Leave(Leave { node, force, without_store: false }))?;
+    shared.show(&left, || table::left(&left))?;
+    // It is out of the cluster, and not all of it is gone.
+    Ok(if left.stays.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Removes a node from the mesh.
+pub(crate) fn forget(shared: &Shared, node: String, force: bool, prompt: Prompt) -> Result<()> {
+    let agent = agent(shared)?;
+    prompt.confirm(|| node_consequence(&agent, Some(&node)))?;
+    let left: LeaveResult = agent.ask(&Request::MeshForget { node, force })?;
+    shared.show(&left, || table::left(&left))
+}
+
+fn node_consequence(agent: &Agent, node: Option<&str>) -> Option<String> {
+    let nodes: Vec<NodeRow> = agent.ask(&Request::Nodes).ok()?;
+    let is_meant =
+        |row: &NodeRow| node.map_or(row.this, |node| row.name.as_str() == node || row.id.to_string() == node);
+    let name = nodes.into_iter().find(is_meant)?.name;
+    let count = count_pods(agent, |pod| pod.node == name.as_str());
+    Some(format!("This removes node {name} from the cluster, and releases the addresses of {count} on it."))
+}
+
+/// Describes the pods that lose their network if these objects are deleted.
+fn consequences(agent: &Agent, objects: &[(ObjectKind, String)]) -> Option<String> {
+    let consequence = |(kind, name): &(ObjectKind, String)| {
+        if !matches!(kind, ObjectKind::ClusterNetwork | ObjectKind::IpPool) {
+            return None;
+        }
+        let found: Vec<Object> = agent.ask(&Request::Get { kind: *kind, name: Some(name.clone()) }).ok()?;
+        Some(match found.first()? {
+            Object::IpPool(pool) => {
+                let range = pool.spec.pool()?.cidr();
+                let count =
+                    count_pods(agent, |pod| pod.addresses.iter().any(|address| range.contains(*address)));
+                format!("Deleting IPPool {name} leaves {count} with addresses outside the pools.")
+            }
+            _ => format!(
+                "Deleting ClusterNetwork {name} disconnects {} immediately.",
+                count_pods(agent, |pod| pod.network.as_str() == name)
+            ),
+        })
+    };
+    let all: Vec<String> = objects.iter().filter_map(consequence).collect();
+    (!all.is_empty()).then(|| all.join("\n"))
+}
+
+fn count_pods(agent: &Agent, is_affected: impl Fn(&ClusterEndpointRow) -> bool) -> String {
+    agent
+        .all_endpoints()
+        .map_or_else(|_| "all pods".into(), |all| pods(all.iter().filter(|pod| is_affected(pod)).count()))
+}
+
+/// Explains that a node or a pod is still there although its object is not.
+fn what_stays(agent: &Agent, kind: ObjectKind, name: &str) -> Option<String> {
+    match kind {
+        ObjectKind::Node => {
+            let nodes: Vec<NodeRow> = agent.ask(&Request::Nodes).ok()?;
+            nodes.iter().find(|row| row.name.as_str() == name)?;
+            Some(format!(
+                "node {name} stays in the cluster: a Node object has only labels and BGP settings; to remove the node: tartan \
+                 node delete {name}"
+            ))
+        }
+        ObjectKind::Pod => {
+            agent.all_endpoints().ok()?.iter().find(|row| row.pod.to_string() == name)?;
+            Some(format!(
+                "pod {name} keeps running: a Pod object has only labels and ports; stop the pod with its runtime"
+            ))
+        }
+        _ => None,
+    }
+}

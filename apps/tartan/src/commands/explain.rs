@@ -1,0 +1,118 @@
+//! `tartan explain`: whether a connection is allowed, and whether it works.
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use tartan_api::explain::{Explain, Explanation, Party, Verdict};
+use tartan_api::rpc::Request;
+use tartan_api::verb::{BgpRouteRow, NodeRow};
+use tartan_model::{Cidr, Family, ProtocolNumber};
+
+use crate::args::ExplainArgs;
+use crate::client::agent::Agent;
+use crate::client::fleet::{Fleet, TIMEOUT, agent, agent_of_node};
+use crate::client::kubectl::{Kubectl, text};
+use crate::client::target::Shared;
+use crate::input::suggest::{did_you_mean, with_suggestion};
+use crate::input::usage::Usage;
+use crate::output::say;
+use crate::output::table;
+
+/// Explains a connection, and returns 1 if it is denied or known not to work.
+pub(crate) fn run(shared: &Shared, args: ExplainArgs) -> Result<ExitCode> {
+    let ExplainArgs { source, destination, namespace, protocol, family, source_port, icmp, http, probe } =
+        args;
+    let source = source.within(namespace.as_ref());
+    let destination = destination.within(namespace.as_ref());
+    let usual = ProtocolNumber(if icmp.is_some() { 1 } else { 6 });
+    let protocol = protocol.unwrap_or(usual);
+    if protocol.has_ports() && destination.port.is_none() {
+        return Err(Usage(format!("{protocol} needs a port: add it after a colon, as in web:80")).into());
+    }
+    if !protocol.has_ports() && (destination.port.is_some() || source_port.is_some()) {
+        let instead = "omit --source-port and the :PORT suffix";
+        return Err(Usage(format!("{protocol} has no ports: {instead}")).into());
+    }
+    if icmp.is_some() && protocol.has_ports() {
+        return Err(Usage(format!("{protocol} has no ICMP types: omit --icmp or --protocol")).into());
+    }
+    if http.is_some() && protocol != ProtocolNumber(6) {
+        return Err(Usage("HTTP requests need tcp: omit --http or --protocol".into()).into());
+    }
+    let (port, family) = (destination.port.unwrap_or_default(), family.map(Family::from));
+    let destination = destination.party;
+    let asked = Explain { source, destination, port, protocol, family, source_port, icmp, http };
+    let mut agent = match shared.cluster.as_ref().filter(|_| shared.selects_many()) {
+        Some(cluster) => Agent::Pod(cluster.agent_pod(node_of(cluster, &asked.source).as_deref())?),
+        None if shared.selects_many() => Fleet::new(shared, TIMEOUT)?.first()?.1,
+        None => agent(shared)?,
+    };
+    let mut explanation =
+        agent.explain(&asked).map_err(|error| with_suggestion(error, &suggestion(&agent, &asked)))?;
+    let client_node = explanation.client_node.clone();
+    let of_client = || client_node.as_ref().map_or(Ok(None), |node| agent_of_node(shared, node));
+    if probe {
+        let request = Request::ExplainWithProbe(asked.clone());
+        explanation = of_client()?.as_ref().unwrap_or(&agent).ask_if_known(&request, "cannot send probes")?;
+    } else if shared.selects_many() && shared.cluster.is_none() {
+        // Only the client's node knows the path.
+        match (of_client()?, &client_node) {
+            (Some(client), _) => (explanation, agent) = (client.explain(&asked)?, client),
+            (None, Some(node)) => {
+                say(format_args!("warning: the path is unknown, because no host after --ssh is node {node}"))
+            }
+            (None, None) => {}
+        }
+    }
+    shared.show(&explanation, || {
+        table::explanation(&asked, &explanation, unused_route(&agent, &asked, &explanation).as_ref())
+    })?;
+    Ok(if explanation.works() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// The closest route to a server outside that BGP peers announce, if the node uses none of them.
+fn unused_route(agent: &Agent, asked: &Explain, told: &Explanation) -> Option<BgpRouteRow> {
+    // Pods of this node are reached without a route to others.
+    let is_outside = matches!(asked.destination, Party::Address(_));
+    // The MTU is only known of packets that start on this node.
+    let has_way = told.path.is_some() || told.route.is_some() || told.mtu.is_none();
+    if !is_outside || has_way || told.verdict != Verdict::Allow {
+        return None;
+    }
+    // The verdict is still shown if the routes cannot be read.
+    let mut routes = agent.bgp_routes(Some(Cidr::host(told.to))).unwrap_or_default();
+    // Everybody announces default routes, and nodes use none.
+    routes.retain(|route| route.prefix.length() > 0);
+    let is_used = routes.iter().any(|route| route.best);
+    routes.into_iter().max_by_key(|route| route.prefix.length()).filter(|_| !is_used)
+}
+
+/// Returns the node of a client in Kubernetes. If there is no such pod, an agent reports that better than kubectl.
+fn node_of(cluster: &Kubectl, client: &Party) -> Option<String> {
+    match client {
+        Party::Node(node) => Some(node.to_string()),
+        Party::Pod(pod) => {
+            let pod = cluster.get(&["pod", "--namespace", pod.namespace.as_str(), pod.name.as_str()]).ok()?;
+            text(&pod, "/spec/nodeName").map(str::to_owned)
+        }
+        Party::Address(_) => None,
+    }
+}
+
+/// Suggests a name for the first end that does not exist.
+fn suggestion(agent: &Agent, asked: &Explain) -> String {
+    let suggest = |party: &Party| {
+        let (typed, known): (String, Vec<String>) = match party {
+            Party::Pod(pod) => {
+                (pod.to_string(), agent.all_endpoints().ok()?.iter().map(|row| row.pod.to_string()).collect())
+            }
+            Party::Node(node) => {
+                let nodes: Vec<NodeRow> = agent.ask(&Request::Nodes).ok()?;
+                (node.to_string(), nodes.iter().map(|row| row.name.to_string()).collect())
+            }
+            Party::Address(_) => return None,
+        };
+        (!known.contains(&typed)).then(|| did_you_mean(&typed, &known).replace(" default/", " "))
+    };
+    suggest(&asked.source).or_else(|| suggest(&asked.destination)).unwrap_or_default()
+}

@@ -1,0 +1,221 @@
+//! The flow logs of several nodes, and what their answers leave out.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use serde::Serialize;
+use tartan_api::flows::{Coverage, FlowQuery, FlowReport};
+use tartan_api::rpc::{Failure, FailureCode, Request};
+use tartan_flows::{Edge, Flow, MAX_CLOCK_DIFFERENCE_MS, merge_records, merge_sums};
+use tartan_model::Cidr;
+
+use super::rows::time;
+use crate::client::agent::Agent;
+use crate::client::fleet::Fleet;
+use crate::output::say;
+
+/// The number of nodes that a message lists.
+const MAX_LISTED_NODES: usize = 8;
+
+/// The answers of the nodes to one query.
+pub(crate) struct ClusterLog {
+    query: FlowQuery,
+    reports: Vec<FlowReport>,
+    /// An agent that has answered.
+    agent: Arc<Agent>,
+    missing: BTreeMap<String, String>,
+    /// The time that the query took.
+    duration_ms: u64,
+}
+
+/// How far back an answer reaches, and what it lacks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct Reach {
+    /// The time from which all nodes that answered have each connection.
+    pub(crate) since: String,
+    pub(crate) until: String,
+    pub(crate) nodes: Vec<String>,
+    pub(crate) lost_events: u64,
+    pub(crate) warnings: Vec<String>,
+    /// Why nodes did not answer.
+    pub(crate) missing: BTreeMap<String, String>,
+}
+
+impl ClusterLog {
+    /// Asks all nodes.
+    ///
+    /// # Errors
+    /// Fails if none answers.
+    pub(crate) fn read(fleet: &Fleet, query: &FlowQuery) -> Result<ClusterLog> {
+        let (request, start) = (Request::Flows(query.clone()), Instant::now());
+        let mut replies =
+            fleet.ask(move |agent| agent.ask_if_known::<FlowReport>(&request, "has no flow log"))?;
+        let missing = replies.missing();
+        let Some(agent) = replies.first.clone() else {
+            let names = listed(missing.keys());
+            return Err(match replies.errors.pop_first() {
+                Some((_, error)) if names == "localhost" => error,
+                Some((first, error)) if missing.len() > 1 => {
+                    error.context(format!("cannot read the flow log of {names}; node {first}"))
+                }
+                Some((first, error)) => error.context(format!("node {first}")),
+                None => Failure { code: FailureCode::TryAgain, message: "there are no nodes".into() }.into(),
+            });
+        };
+        let mut reports: Vec<FlowReport> = replies.by_node.into_iter().map(|(_, report)| report).collect();
+        // Two names may lead to one machine.
+        reports.sort_by(|one, other| one.node.cmp(&other.node));
+        reports.dedup_by(|one, other| one.node == other.node);
+        Ok(ClusterLog {
+            query: query.clone(),
+            reports,
+            agent,
+            missing,
+            duration_ms: super::millis(start.elapsed()),
+        })
+    }
+
+    pub(crate) fn agent(&self) -> &Agent {
+        &self.agent
+    }
+
+    pub(crate) fn flows(&self) -> Vec<Flow<'_>> {
+        merge_records(&self.reports)
+    }
+
+    pub(crate) fn edges(&self) -> Vec<Edge> {
+        merge_sums(&self.reports)
+    }
+
+    pub(crate) fn pools(&self) -> Vec<Cidr> {
+        self.reports.first().map(|report| report.pools.clone()).unwrap_or_default()
+    }
+
+    /// Returns the time of the latest answer.
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.reports.iter().map(|report| report.coverage.now).max().unwrap_or_default()
+    }
+
+    /// Warns if a node's sums cover a shorter period than `--since` requests.
+    pub(crate) fn warn_of_short_period(&self) {
+        let Some(FlowReport { node, coverage, .. }) =
+            self.reports.iter().max_by_key(|it| it.coverage.sums_since)
+        else {
+            return;
+        };
+        if self.query.period_ms.is_some() && coverage.sums_since > self.query.start(coverage.now) {
+            let length = Duration::from_secs(coverage.now.saturating_sub(coverage.sums_since) / 1000);
+            let length = humantime::format_duration(length);
+            say(format_args!(
+                "warning: the flow log of {node} covers only {length}, which is less than --since"
+            ));
+        }
+    }
+
+    /// Returns true if the answers have all connections of a pod's address.
+    pub(crate) fn observes(&self, node: &str, address: IpAddr) -> bool {
+        let of_node = self.reports.iter().filter(|report| report.node == node);
+        of_node.flat_map(|report| &report.logged).any(|range| range.contains(address))
+    }
+
+    fn has_node(&self, node: &str) -> bool {
+        self.reports.iter().any(|report| report.node == node)
+    }
+
+    /// Returns true if a node had more matching records than the query's limit.
+    pub(crate) fn is_truncated(&self) -> bool {
+        self.reports.iter().any(|report| report.coverage.omitted > 0)
+    }
+
+    /// Fails if a node did not answer.
+    pub(crate) fn require_all(&self) -> Result<()> {
+        if self.missing.is_empty() {
+            return Ok(());
+        }
+        let message = format!("the answer is incomplete, because it lacks {}", listed(self.missing.keys()));
+        Err(Failure { code: FailureCode::TryAgain, message }.into())
+    }
+
+    pub(crate) fn reach(&self) -> Reach {
+        let all = || self.reports.iter().map(|report| &report.coverage);
+        let sum = |count: fn(&Coverage) -> u64| all().map(count).fold(0, u64::saturating_add);
+        let since = |coverage: &Coverage| {
+            let kept = if self.query.with_sums { coverage.sums_since } else { coverage.records_since };
+            kept.max(self.query.start(coverage.now))
+        };
+        let mut warnings: Vec<String> =
+            all().flat_map(|it| it.gaps.clone()).collect::<BTreeSet<_>>().into_iter().collect();
+        let mut warn =
+            |count: u64, text: &str| warnings.extend((count > 0).then(|| format!("{count} {text}")));
+        warn(
+            sum(|it| it.lost_denials),
+            "denied packets were not logged, because the kernel logs only 100 a second",
+        );
+        warn(sum(|it| it.skipped), "recent connections were skipped, because a node tracks too many");
+        if !self.query.with_sums {
+            warn(sum(|it| it.omitted), "older records were left out; use filters or a shorter period");
+        }
+        let known: BTreeSet<&String> = self.reports.iter().flat_map(|report| &report.nodes).collect();
+        let others: Vec<&String> = known
+            .iter()
+            .copied()
+            .filter(|node| !self.has_node(node) && !self.missing.contains_key(*node))
+            .collect();
+        // A host that did not answer may have another name as a node.
+        if others.len() > self.missing.keys().filter(|name| !known.contains(name)).count() {
+            warnings
+                .push(format!("the cluster's other nodes ({}) were not read", listed(others.into_iter())));
+        }
+        let times = || all().map(|it| it.now);
+        let skew = times().max().zip(times().min()).map_or(0, |(latest, earliest)| latest - earliest);
+        if skew > MAX_CLOCK_DIFFERENCE_MS + self.duration_ms {
+            warnings.push(
+                "the nodes' clocks differ by more than 10 s, so connections may be listed twice".into(),
+            );
+        }
+        Reach {
+            since: time(all().map(since).max().unwrap_or_default()),
+            until: time(self.now_ms()),
+            nodes: self.reports.iter().map(|report| report.node.clone()).collect(),
+            lost_events: sum(|it| it.lost_events).saturating_add(sum(|it| it.lost_denials)),
+            warnings,
+            missing: self.missing.clone(),
+        }
+    }
+}
+
+impl Reach {
+    /// Returns one sentence about the period and the lost events.
+    pub(crate) fn summary(&self) -> String {
+        let Reach { since, until, nodes, lost_events, .. } = self;
+        let seconds =
+            |time: &str| time.split_once('.').map_or_else(|| time.to_owned(), |(time, _)| format!("{time}Z"));
+        format!(
+            "the flow log of {} from {} to {}; {lost_events} events lost",
+            listed(nodes.iter()),
+            seconds(since),
+            seconds(until)
+        )
+    }
+
+    /// Returns the lines about what the answer lacks.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let missing = self.missing.iter().map(|(node, reason)| format!("error: node {node}: {reason}"));
+        self.warnings.iter().map(|warning| format!("warning: {warning}")).chain(missing).collect()
+    }
+
+    /// Prints the summary and the problems to standard error.
+    pub(crate) fn print(&self) {
+        say(format_args!("note: read {}", self.summary()));
+        self.problems().iter().for_each(|line| say(format_args!("{line}")));
+    }
+}
+
+fn listed<'a>(names: impl ExactSizeIterator<Item = &'a String>) -> String {
+    let more = names.len().saturating_sub(MAX_LISTED_NODES);
+    let first = names.take(MAX_LISTED_NODES).map(String::as_str).collect::<Vec<_>>().join(", ");
+    if more > 0 { format!("{first} and {more} more") } else { first }
+}

@@ -1,0 +1,168 @@
+//! `tartan flows --follow`: asks the nodes once a second, and prints what is new.
+
+use std::collections::HashMap;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use tartan_api::flows::FlowQuery;
+use tartan_flows::{Flow, Sighting};
+
+use super::{ClusterLog, FlowRow, ServiceNames, json_lines, millis};
+use crate::client::fleet::Fleet;
+use crate::output::table;
+use crate::output::{Output, offer, offer_text, say};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Each query also covers this much of the previous one, because the end of a connection is known only to a second.
+const OVERLAP: Duration = Duration::from_secs(3);
+/// The longest period that is read again after a node did not answer.
+const MAX_CATCH_UP: Duration = Duration::from_secs(120);
+/// Minimum time between two warnings about lost events. Queries overlap by this time, so every loss is reported.
+const LOSS_INTERVAL: Duration = OVERLAP;
+/// A connection that ended this long ago is known to all its nodes, and the next query may no longer return it.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
+
+pub(super) fn run(fleet: &Fleet, mut query: FlowQuery, output: Output) -> Result<()> {
+    let (mut printed, mut services) = (Printed::default(), ServiceNames::default());
+    let backlog = query.period_ms.map(Duration::from_millis);
+    let started = Instant::now();
+    query.period_ms = Some(millis(backlog.unwrap_or(OVERLAP)));
+    let first = ClusterLog::read(fleet, &query)?;
+    let mut notes = Notes::new(&first);
+    for flow in first.flows() {
+        printed.set(
+            &flow,
+            if backlog.is_some() { Progress::Seen } else { Printed::progress_of(&flow) },
+            started,
+        );
+    }
+    if output != Output::Json && !offer_text(&table::flow_header())? {
+        return Ok(());
+    }
+    // The start times of the last two queries that all nodes answered. Each query reaches back to the earlier time, because a
+    // node that answers late also starts its period late.
+    let mut complete = [started; 2];
+    // The first round repeats the period, because a connection is printed only when it is seen for the second time.
+    let mut extra = backlog.unwrap_or_default();
+    loop {
+        sleep(INTERVAL);
+        let now = Instant::now();
+        query.period_ms =
+            Some(millis((now - complete[0]).min(MAX_CATCH_UP).saturating_add(OVERLAP.max(extra))));
+        let log = match ClusterLog::read(fleet, &query) {
+            Ok(log) => log,
+            Err(error) => {
+                notes.show(vec![format!("error: {error:#}")]);
+                continue;
+            }
+        };
+        notes.update(&log);
+        let flows = log.flows();
+        let settled_ms = log.now_ms().saturating_sub(millis(SETTLE_TIME));
+        let due = flows.iter().filter(|flow| printed.is_due(flow, settled_ms, now));
+        let rows: Vec<FlowRow> = due.map(|flow| FlowRow::new(flow, &mut services, log.agent())).collect();
+        let is_read = match output {
+            Output::Json => offer(&json_lines(&rows)?)?,
+            Output::Table | Output::Wide | Output::Yaml => {
+                offer_text(&rows.iter().map(table::flow_line).collect::<String>())?
+            }
+        };
+        if !is_read {
+            return Ok(());
+        }
+        if log.require_all().is_ok() {
+            if now - complete[1] > MAX_CATCH_UP {
+                say(format_args!(
+                    "warning: connections that ended while a node did not answer may be missing"
+                ));
+            }
+            complete = [complete[1], now];
+        }
+        extra = Duration::ZERO;
+        printed.forget_older(now);
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Progress {
+    /// Seen once. By the next round, the other node has seen it too, and a short connection has ended.
+    Seen,
+    PrintedOpen,
+    PrintedEnded,
+}
+
+/// What has been printed of each connection, and when it was last seen.
+#[derive(Default)]
+struct Printed(HashMap<Sighting, (Progress, Instant)>);
+
+impl Printed {
+    /// Returns true if a connection is to be printed now. One that ended before `settled_ms` does not wait for the next round.
+    fn is_due(&mut self, flow: &Flow<'_>, settled_ms: u64, now: Instant) -> bool {
+        let before = flow
+            .sightings
+            .iter()
+            .filter_map(|sighting| self.0.get(sighting))
+            .map(|(progress, _)| *progress)
+            .max()
+            // The connection was printed as denied, and has continued since.
+            .filter(|progress| {
+                !(*progress == Progress::PrintedEnded && flow.was_interrupted && flow.end.is_none())
+            })
+            .or(flow.end.is_some_and(|end| end < settled_ms).then_some(Progress::Seen));
+        let after = before.map_or(Progress::Seen, |before| before.max(Printed::progress_of(flow)));
+        self.set(flow, after, now);
+        before.is_some_and(|before| after > before)
+    }
+
+    fn progress_of(flow: &Flow<'_>) -> Progress {
+        if flow.end.is_some() { Progress::PrintedEnded } else { Progress::PrintedOpen }
+    }
+
+    fn set(&mut self, flow: &Flow<'_>, progress: Progress, now: Instant) {
+        self.0.extend(flow.sightings.iter().map(|sighting| (sighting.clone(), (progress, now))));
+    }
+
+    /// Forgets the connections that no later query can return.
+    fn forget_older(&mut self, now: Instant) {
+        self.0.retain(|_, (_, seen)| now - *seen < MAX_CATCH_UP + 2 * OVERLAP);
+    }
+}
+
+/// Reports on standard error when problems appear.
+struct Notes {
+    shown: Vec<String>,
+    /// The last time at which lost events were reported.
+    lost_at: Instant,
+}
+
+impl Notes {
+    fn new(log: &ClusterLog) -> Notes {
+        let reach = log.reach();
+        reach.print();
+        Notes { shown: reach.problems(), lost_at: Instant::now() }
+    }
+
+    fn update(&mut self, log: &ClusterLog) {
+        let reach = log.reach();
+        self.show(reach.problems());
+        if reach.lost_events > 0 && self.lost_at.elapsed() >= LOSS_INTERVAL {
+            say(format_args!("warning: {} events were lost since {}", reach.lost_events, reach.since));
+            self.lost_at = Instant::now();
+        }
+    }
+
+    /// Prints the lines that are new, apart from their counts.
+    fn show(&mut self, lines: Vec<String>) {
+        let kind = |line: &str| {
+            line.trim_start_matches("warning: ").trim_start_matches(|c: char| c.is_ascii_digit()).to_owned()
+        };
+        let new = lines.iter().filter(|line| !self.shown.iter().any(|shown| kind(shown) == kind(line)));
+        new.for_each(|line| say(format_args!("{line}")));
+        let has_error = |lines: &[String]| lines.iter().any(|line| line.starts_with("error: "));
+        if has_error(&self.shown) && !has_error(&lines) {
+            say(format_args!("note: all nodes answer again"));
+        }
+        self.shown = lines;
+    }
+}

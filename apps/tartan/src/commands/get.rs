@@ -1,0 +1,150 @@
+//! `tartan get`: lists objects of the store.
+
+use anyhow::Result;
+use tartan_api::rpc::{Failure, FailureCode, Request};
+use tartan_api::verb::NodeRow;
+use tartan_model::{Name, NameError, NetworkName};
+use tartan_objects::object::{Object, ObjectKind};
+
+use crate::client::agent::{Agent, is_not_found};
+use crate::client::fleet::agent;
+use crate::client::target::Shared;
+use crate::input::suggest::{did_you_mean, with_suggestion};
+use crate::input::usage::Usage;
+use crate::output::table;
+use crate::output::{Output, print, say};
+
+/// What to list.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Listing {
+    Kind(ObjectKind),
+    /// The policies of all kinds.
+    Policies,
+}
+
+/// Shows objects.
+pub(crate) fn run(
+    shared: &Shared,
+    listing: Listing,
+    name: Option<&str>,
+    namespace: Option<&Name>,
+) -> Result<()> {
+    let kind = match (listing, name) {
+        (Listing::Kind(kind), _) => kind,
+        (Listing::Policies, None) => return policies(shared, namespace),
+        (Listing::Policies, Some(_)) => {
+            return Err(Usage("specify the policy's kind, as in: tartan get netpol NAME".into()).into());
+        }
+    };
+    let name = name.map(|name| checked_name(kind, name, namespace)).transpose()?;
+    let agent = agent(shared)?;
+    let found = objects(&agent, kind, name.as_deref(), namespace);
+    let is_wanted = |full: &str| match &name {
+        Some(name) => name == full,
+        None => is_in(kind, full, namespace),
+    };
+    // Pods and nodes exist without objects. Tables list them; JSON and YAML have only what `apply` can read again.
+    let stored = found.as_deref().unwrap_or_default();
+    let running = match kind {
+        _ if found.as_ref().is_err_and(|error| !is_not_found(error)) => None,
+        ObjectKind::Pod => {
+            let mut pods = agent.all_endpoints().unwrap_or_default();
+            pods.retain(|row| is_wanted(&row.pod.to_string()));
+            (!pods.is_empty()).then(|| (table::pods_with_objects(stored, &pods), "pods"))
+        }
+        ObjectKind::Node => {
+            let mut nodes: Vec<NodeRow> = agent.ask(&Request::Nodes).unwrap_or_default();
+            nodes.retain(|row| is_wanted(row.name.as_str()));
+            (!nodes.is_empty()).then(|| (table::nodes_with_objects(stored, &nodes), "nodes"))
+        }
+        _ => None,
+    };
+    match (running, shared.output) {
+        (Some((text, _)), Output::Table | Output::Wide) => return shared.show(&(), || text),
+        (Some((_, verb)), _) if stored.is_empty() => {
+            say(format_args!(
+                "note: this lists {kind} objects only; for the running {verb}: tartan {verb} -o json"
+            ));
+        }
+        _ => {}
+    }
+    let objects = found.map_err(|error| suggesting(error, &agent, kind, name.as_deref()))?;
+    show_objects(shared, &objects, || table::objects(kind, &objects))
+}
+
+/// Adds the closest name to an error about an object that does not exist.
+pub(crate) fn suggesting(
+    error: anyhow::Error,
+    agent: &Agent,
+    kind: ObjectKind,
+    name: Option<&str>,
+) -> anyhow::Error {
+    let Some(name) = name.filter(|_| is_not_found(&error)) else { return error };
+    let all = objects(agent, kind, None, None).unwrap_or_default();
+    with_suggestion(error, &did_you_mean(name, all.iter().map(Object::name)))
+}
+
+fn policies(shared: &Shared, namespace: Option<&Name>) -> Result<()> {
+    let agent = agent(shared)?;
+    let (mut all, mut tables) = (Vec::new(), Vec::new());
+    for kind in ObjectKind::ALL.into_iter().filter(|kind| kind.name().ends_with("Policy")) {
+        let found = objects(&agent, kind, None, namespace)?;
+        tables.extend((!found.is_empty()).then(|| format!("{kind}:\n{}", table::objects(kind, &found))));
+        all.extend(found);
+    }
+    show_objects(shared, &all, || if tables.is_empty() { "no policies\n".into() } else { tables.join("\n") })
+}
+
+fn objects(
+    agent: &Agent,
+    kind: ObjectKind,
+    name: Option<&str>,
+    namespace: Option<&Name>,
+) -> Result<Vec<Object>> {
+    let mut objects: Vec<Object> = agent.ask(&Request::Get { kind, name: name.map(Into::into) })?;
+    objects.retain(|object| is_in(kind, &object.name(), namespace));
+    if let (Some(name), []) = (name, objects.as_slice()) {
+        let word = kind.words().first().copied().unwrap_or_default();
+        let message = format!("there is no {kind} {name}; `tartan get {word}` lists the existing ones");
+        return Err(Failure { code: FailureCode::NotFound, message }.into());
+    }
+    Ok(objects)
+}
+
+/// Returns true if the object with this full name is in a namespace, or if namespaces do not matter.
+fn is_in(kind: ObjectKind, name: &str, namespace: Option<&Name>) -> bool {
+    namespace
+        .filter(|_| kind.is_namespaced())
+        .is_none_or(|namespace| name.starts_with(&format!("{namespace}/")))
+}
+
+fn show_objects(shared: &Shared, objects: &[Object], table: impl FnOnce() -> String) -> Result<()> {
+    if shared.output != Output::Yaml {
+        return shared.show(&objects, table);
+    }
+    let documents = objects.iter().map(serde_saphyr::to_string).collect::<Result<Vec<_>, _>>()?;
+    print(&documents.join("---\n"))
+}
+
+/// The whole name of an object of a kind: with its namespace, `default` unless given, if the kind lives in namespaces.
+pub(crate) fn checked_name(kind: ObjectKind, name: &str, namespace: Option<&Name>) -> Result<String, Usage> {
+    let usage = |error: NameError| Usage(error.to_string());
+    let (namespace, name) = match name.split_once('/') {
+        Some((_, name)) if !kind.is_namespaced() => {
+            return Err(Usage(format!("a {kind} has no namespace: write only its name, {name:?}")));
+        }
+        Some((namespace, name)) => (namespace, name),
+        None => (namespace.map_or("default", Name::as_str), name),
+    };
+    match kind {
+        ObjectKind::ClusterNetwork | ObjectKind::Namespace => {
+            name.parse::<NetworkName>().map(String::from).map_err(usage)
+        }
+        kind if kind.is_namespaced() => {
+            let namespace: NetworkName = namespace.parse().map_err(usage)?;
+            let name: Name = name.parse().map_err(usage)?;
+            Ok(format!("{namespace}/{name}"))
+        }
+        _ => name.parse::<Name>().map(String::from).map_err(usage),
+    }
+}

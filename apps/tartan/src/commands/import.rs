@@ -1,0 +1,55 @@
+//! `tartan import`: converts another network plugin's configuration to a ClusterNetwork.
+
+mod calico;
+mod felix;
+mod installation;
+mod pools;
+mod report;
+
+use std::path::Path;
+
+use anyhow::Result;
+use serde::Serialize;
+use tartan_model::NetworkName;
+use tartan_objects::flannel;
+use tartan_objects::network::ClusterNetwork;
+
+use crate::args::ImportVerb;
+use crate::input::files::{self, BadInput};
+use crate::output::{Output, json, print, say};
+
+/// Prints the ClusterNetwork on standard output, and what differs on standard error.
+///
+/// # Errors
+/// If the input cannot be read, or does not describe a network.
+pub(crate) fn run(output: Output, verb: &ImportVerb) -> Result<()> {
+    match verb {
+        ImportVerb::Flannel { file, name } => show(output, &of_flannel(file, name)?),
+        ImportVerb::Calico { path } => show(output, &of_calico(path)?),
+    }
+}
+
+fn show(output: Output, network: &impl Serialize) -> Result<()> {
+    match output {
+        Output::Json => print(&json(network)?),
+        Output::Table | Output::Wide | Output::Yaml => print(&serde_saphyr::to_string(network)?),
+    }
+}
+
+fn of_flannel(file: &Path, network: &NetworkName) -> Result<flannel::Written, BadInput> {
+    let (name, text) = files::text(file).map_err(BadInput::File)?;
+    let imported = flannel::import(&text, network)
+        .map_err(|error| BadInput::File(flannel::with_position(&name, error.at(), &error)))?;
+    for word in &imported.notes {
+        say(format_args!("{}", flannel::with_position(&name, word.at, word)));
+    }
+    Ok(imported.network)
+}
+
+fn of_calico(path: &Path) -> Result<ClusterNetwork, BadInput> {
+    let name = if path == Path::new("-") { "standard input".into() } else { path.display().to_string() };
+    let (network, report) = calico::convert(&files::survey(path)?)
+        .map_err(|reason| BadInput::File(format!("{name}: {reason}")))?;
+    say(format_args!("{report}"));
+    Ok(network)
+}

@@ -1,0 +1,223 @@
+//! `tartan create-network`: creates the cluster's first ClusterNetwork, or applies changed settings of the manifest to it.
+//!
+//! `kubectl apply` refuses an object whose kind is defined in the same file, so the manifest has the network as text, and each
+//! agent's pod runs this first.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use clap::Args;
+use serde_json::{Value, json};
+use tartan_kube_incluster::{ApiError, ApiServer};
+use tartan_model::{Cidr, Pool};
+use tartan_objects::network::{ClusterNetwork, Preset, Settings};
+use tartan_objects::object::{self, Object};
+
+use super::helm_history::revision_in;
+use super::network_update::{NetworkUpdate, annotations};
+use super::{cluster_pools, verdict};
+use crate::client::kubectl::{NAMESPACE, text};
+use crate::input::usage::Usage;
+use crate::output::say;
+
+const CONTROL_PLANE: &str = "/api/v1/namespaces/kube-system/pods?labelSelector=tier%3Dcontrol-plane";
+/// The time between two attempts.
+const PAUSE: Duration = Duration::from_secs(1);
+pub(super) const NETWORKS: &str = "/apis/tartan.dev/v1alpha1/clusternetworks";
+/// What agents publish once there is a network. The kinds are defined together, so that `kubectl delete --filename` and a manifest
+/// that is applied again begin anew with both.
+pub(super) const NODES: &str = "/apis/tartan.dev/v1alpha1/nodestates";
+/// How long to wait for the API server. Then the kubelet shows the error, and tries again.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// The same on a node where an agent has run before: it has to start while the API server is away.
+const OUTAGE: Duration = Duration::from_secs(10);
+
+/// Arguments of `tartan create-network`.
+#[derive(Debug, Args)]
+pub(crate) struct CreateNetwork {
+    /// The file with the ClusterNetwork
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    /// The agent's state directory. If an agent has run on this node before, errors do not prevent its start
+    #[arg(long, value_name = "DIR", default_value = "/var/lib/tartan")]
+    state_dir: PathBuf,
+    /// Create the network even if it was deleted
+    #[arg(long)]
+    again: bool,
+    /// Fail unless the agents accept the network
+    #[arg(long, env = "TARTAN_WAIT_FOR_NETWORK")]
+    wait: bool,
+}
+
+/// The network of the manifest.
+#[derive(Debug, Clone)]
+struct Wanted {
+    network: ClusterNetwork,
+    /// The keys that it names.
+    settings: Settings,
+    /// The id of its Helm revision.
+    revision: Option<String>,
+}
+
+/// Creates or updates the network. One that a user has deleted stays deleted.
+///
+/// # Errors
+/// Fails if the file is invalid, or the API server does not answer or refuses, unless the agent can start without this.
+pub(crate) fn create_network(args: &CreateNetwork) -> Result<()> {
+    let is_old = !args.again && args.state_dir.join("node.json").exists();
+    let has_network =
+        || ApiServer::of_this_pod().and_then(|api| api.list(NETWORKS)).is_ok_and(|all| !all.is_empty());
+    match create(args, if is_old { OUTAGE } else { PATIENCE }) {
+        // Wrong settings or a refused change must not keep the node from the network that there is.
+        Err(error) if !args.wait && !args.again && (is_old || has_network()) => {
+            say(format_args!("{error:#}; starting the agent anyway"));
+        }
+        outcome => say(format_args!("{}", outcome?)),
+    }
+    if args.wait {
+        say(format_args!("{}", verdict::wait(&ApiServer::of_this_pod()?)?));
+    }
+    Ok(())
+}
+
+/// Returns the outcome in words.
+fn create(args: &CreateNetwork, mut patience: Duration) -> Result<String> {
+    let wanted = read(&args.file)?;
+    let (api, start) = (ApiServer::of_this_pod()?, Instant::now());
+    loop {
+        let error = match attempt(&api, &wanted, args.again) {
+            Ok(outcome) => return Ok(outcome),
+            Err(error) => error,
+        };
+        // The manifest defines the kinds after the agents.
+        if matches!(error.downcast_ref(), Some(ApiError::Refused { status: 404, .. })) {
+            patience = PATIENCE;
+        }
+        if start.elapsed() >= patience || error.is::<Usage>() {
+            return Err(error);
+        }
+        sleep(PAUSE);
+    }
+}
+
+fn attempt(api: &ApiServer, mounted: &Wanted, again: bool) -> Result<String> {
+    // The kubelet may mount an outdated copy, which would look like a rollback.
+    let current = mounted.revision.as_ref().map(|_| read_config_map(api)).transpose()?;
+    let Wanted { network, settings, revision } = current.as_ref().unwrap_or(mounted);
+    // Read first, so that the NodeState of an agent that starts meanwhile is not taken for a trace of a deleted network.
+    let had_one = !api.list(&format!("{NODES}?limit=1"))?.is_empty();
+    let (existing, name) = (api.list(NETWORKS)?, network.metadata.name.as_str());
+    if let Some(same) = existing.iter().find(|other| text(other, "/metadata/name") == Some(name)) {
+        return update(api, name, NetworkUpdate::new(settings, revision.as_deref(), same));
+    }
+    if !existing.is_empty() {
+        return Ok(format!("the cluster has other ClusterNetworks, so {name} is not created"));
+    }
+    if had_one && !again {
+        return Ok(
+            "the ClusterNetwork was deleted and is not recreated; `kubectl tartan status` shows how to restore it".into()
+        );
+    }
+    let pools = if network.spec.pools.is_none() { pools_of_cluster(api)? } else { Vec::new() };
+    // If another node is quicker, this fails and the next attempt finds the network.
+    api.create(NETWORKS, &completed(network.clone(), revision.as_deref(), &pools)?)?;
+    Ok("created the ClusterNetwork".into())
+}
+
+fn update(api: &ApiServer, name: &str, update: NetworkUpdate) -> Result<String> {
+    let NetworkUpdate { changed, kept, patch } = update;
+    match patch.map_or(Ok(()), |patch| api.patch(&format!("{NETWORKS}/{name}"), &patch)) {
+        // Another attempt would be refused, too.
+        Err(error @ ApiError::Refused { status: 400 | 403 | 422, .. }) => {
+            return Err(Usage(format!("the ClusterNetwork was not updated: {error}")).into());
+        }
+        outcome => outcome?,
+    }
+    let mut outcome = match changed.0.is_empty() {
+        true => "the ClusterNetwork already exists".to_owned(),
+        false => format!("changed in the ClusterNetwork: {}", changed.keys()),
+    };
+    if !kept.0.is_empty() {
+        outcome += &format!("; not changed, as its values may have been edited by hand: {}", kept.keys());
+    }
+    Ok(outcome)
+}
+
+fn pools_of_cluster(api: &ApiServer) -> Result<Vec<Cidr>, ApiError> {
+    let ranges = cluster_pools::of_controller_manager(&api.list(CONTROL_PLANE)?);
+    if !ranges.is_empty() {
+        return Ok(ranges);
+    }
+    Ok(cluster_pools::of_nodes(&api.list("/api/v1/nodes")?, api.host().parse().ok()))
+}
+
+/// Returns a new network as an object, with the cluster's ranges as its pools and with everything that is decided once.
+fn completed(mut network: ClusterNetwork, revision: Option<&str>, ranges: &[Cidr]) -> Result<Value> {
+    network.spec.preset.get_or_insert(Preset::Flannel);
+    if !ranges.is_empty() {
+        let pools = ranges.iter().map(|range| serde_json::from_value::<Pool>(json!({"cidr": range})));
+        network.spec.pools = Some(pools.collect::<Result<_, _>>()?);
+    }
+    network.complete(None);
+    network.record_defaults(None);
+    network.resolve().map_err(|error| Usage(error.to_string()))?;
+    let mut object = serde_json::to_value(&network)?;
+    let metadata = json!({"name": network.metadata.name, "annotations": annotations(&object, revision)});
+    object.as_object_mut().map(|object| object.insert("metadata".into(), metadata));
+    Ok(object)
+}
+
+fn read(file: &Path) -> Result<Wanted, Usage> {
+    let name = file.display().to_string();
+    parse(
+        &name,
+        &fs::read_to_string(file).map_err(|error| Usage(format!("{name}: cannot be read: {error}")))?,
+    )
+}
+
+fn read_config_map(api: &ApiServer) -> Result<Wanted> {
+    let maps =
+        api.list(&format!("/api/v1/namespaces/{NAMESPACE}/configmaps?fieldSelector=metadata.name%3Dtartan"))?;
+    Ok(parse(
+        "ConfigMap tartan",
+        maps.first().and_then(|map| text(map, "/data/network.yaml")).unwrap_or_default(),
+    )?)
+}
+
+fn parse(name: &str, text: &str) -> Result<Wanted, Usage> {
+    let objects = object::parse(name, text).map_err(|error| Usage(error.to_string()))?;
+    let Some(Object::ClusterNetwork(network)) = objects.into_iter().next() else {
+        return Err(Usage(format!("{name}: the file contains no ClusterNetwork")));
+    };
+    Ok(Wanted {
+        network,
+        settings: Settings::from_yaml(text).map_err(Usage)?,
+        revision: revision_in(text).map(Into::into),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_network_records_its_defaults() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("network.yaml");
+        let created = |spec: &str, ranges: &[Cidr]| {
+            let head = "apiVersion: tartan.dev/v1alpha1\nkind: ClusterNetwork\nmetadata: {name: default}\n";
+            fs::write(&file, format!("{head}spec: {spec}\n")).unwrap();
+            completed(read(&file).unwrap().network, None, ranges).unwrap()["spec"].take()
+        };
+        assert_eq!(created("{}", &[]), json!({"preset": "flannel", "fastPath": "auto", "flowLog": true}));
+        assert_eq!(created("{preset: weave}", &[])["encryption"], "required");
+        let pools = json!([{"cidr": "10.42.0.0/16", "blockSize": 26}]);
+        let expected = json!({"preset": "calico", "egressToNode": "policy", "fastPath": "auto", "flowLog": true, "nodeSourceAddress": "uplink", "pools": pools});
+        assert_eq!(created("{preset: calico}", &["10.42.0.0/16".parse().unwrap()]), expected);
+        fs::write(&file, "apiVersion: v1\nkind: Namespace\nmetadata: {name: x}\n").unwrap();
+        assert!(read(&file).unwrap_err().to_string().contains("no ClusterNetwork"));
+    }
+}

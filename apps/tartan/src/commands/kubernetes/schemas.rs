@@ -1,0 +1,265 @@
+//! The definitions of our kinds for Kubernetes say the same as the types that read them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tartan_docs::{blocks, keys_named_by};
+use tartan_model::{AttachmentKey, KNOWN_KINDS, Mtu, Node, Pool, PublicKey, Reservation, SleeveEnd};
+use tartan_objects::apiserver::{
+    AddressBlock, AddressBlockSpec, KubeMeta, NodeEndpoints, NodeState, NodeStateSpec,
+};
+use tartan_objects::calico::{
+    BgpConfigurationSpec, BgpFilterSpec, BgpPeerSpec, CalicoPolicySpec, CalicoRule, CommunityMatch,
+    EntityRule, FilterOperation, FilterRule, HostEndpointSpec, HttpMatch, IcmpMatch, IpPoolSpec,
+    IpReservationSpec, IpamConfigurationSpec, NamedCommunity, NetworkSetSpec, PrefixAdvertisement,
+    PrefixLength, ProfileSpec, ServiceAccountMatch, ServiceRange, StagedKubernetesSpec, TierSpec,
+};
+use tartan_objects::cluster_policy::ClusterPolicySpec;
+use tartan_objects::core_v1::NamedPort;
+use tartan_objects::endpoint::{PublishedEndpoint, valid_labels};
+use tartan_objects::network::{Bgp, BgpRouter, Spec, Vxlan};
+use tartan_objects::object::options;
+use tartan_objects::policy::{EgressRule, IngressRule, Protocol};
+use tartan_objects::secret::{PasswordSource, SecretKeyRef};
+
+use super::manifest::{CALICO_CRDS, OWN_CRDS};
+
+/// The definitions, by `GROUP/KIND`.
+pub(super) fn schemas() -> BTreeMap<String, Value> {
+    let texts = OWN_CRDS.into_iter().chain([CALICO_CRDS]);
+    let definitions = texts.flat_map(objects);
+    let schema = |definition: Value| {
+        let spec = &definition["spec"];
+        let name = format!("{}/{}", spec["group"].as_str().unwrap(), spec["names"]["kind"].as_str().unwrap());
+        (name, spec["versions"][0]["schema"]["openAPIV3Schema"].clone())
+    };
+    definitions.map(schema).collect()
+}
+
+fn objects(text: &str) -> Vec<Value> {
+    serde_saphyr::from_multiple_with_options(text, options()).unwrap()
+}
+
+/// The part of a definition at a path such as `spec.pools.*`.
+fn part(kind: &str, path: &str) -> Value {
+    let step = |key: &str| if key == "*" { "/items".to_owned() } else { format!("/properties/{key}") };
+    let pointer: String = path.split('.').map(step).collect();
+    let schemas = schemas();
+    schemas[kind].pointer(&pointer).unwrap_or_else(|| panic!("{kind}: {path}")).clone()
+}
+
+fn keys(schema: &Value) -> BTreeSet<String> {
+    schema["properties"].as_object().unwrap().keys().cloned().collect()
+}
+
+#[track_caller]
+fn assert_defined<T: DeserializeOwned>(kind: &str, path: &str) {
+    let Err(unknown) = serde_json::from_str::<T>(r#"{"": 1}"#) else { panic!("{path} takes every key") };
+    let read: BTreeSet<String> = keys_named_by(&unknown.to_string()).into_iter().collect();
+    assert_eq!(keys(&part(kind, path)), read, "{kind}: {path}");
+}
+
+#[test]
+fn every_key_that_is_read_is_defined_and_no_other() {
+    let network = "tartan.dev/ClusterNetwork";
+    assert_defined::<Spec>(network, "spec");
+    assert_defined::<Pool>(network, "spec.pools.*");
+    assert_defined::<Reservation>(network, "spec.pools.*.reservations.*");
+    assert_defined::<Vxlan>(network, "spec.vxlan");
+    assert_defined::<Bgp>(network, "spec.bgp");
+    assert_defined::<BgpRouter>(network, "spec.bgp.peers.*");
+    assert_defined::<PasswordSource>(network, "spec.bgp.peers.*.password");
+    assert_defined::<SecretKeyRef>(network, "spec.bgp.peers.*.password.secretKeyRef");
+    let configuration = "projectcalico.org/BGPConfiguration";
+    assert_defined::<BgpConfigurationSpec>(configuration, "spec");
+    assert_defined::<ServiceRange>(configuration, "spec.serviceClusterIPs.*");
+    assert_defined::<NamedCommunity>(configuration, "spec.communities.*");
+    assert_defined::<PrefixAdvertisement>(configuration, "spec.prefixAdvertisements.*");
+    assert_defined::<PasswordSource>(configuration, "spec.nodeMeshPassword");
+    assert_defined::<BgpPeerSpec>("projectcalico.org/BGPPeer", "spec");
+    assert_defined::<PasswordSource>("projectcalico.org/BGPPeer", "spec.password");
+    let filter = "projectcalico.org/BGPFilter";
+    assert_defined::<BgpFilterSpec>(filter, "spec");
+    for rules in ["importV4", "exportV4", "importV6", "exportV6"] {
+        assert_defined::<FilterRule>(filter, &format!("spec.{rules}.*"));
+        assert_defined::<FilterOperation>(filter, &format!("spec.{rules}.*.operations.*"));
+        assert_defined::<PrefixLength>(filter, &format!("spec.{rules}.*.prefixLength"));
+        assert_defined::<CommunityMatch>(filter, &format!("spec.{rules}.*.communities"));
+    }
+    assert_defined::<IpPoolSpec>("projectcalico.org/IPPool", "spec");
+    assert_defined::<IpReservationSpec>("projectcalico.org/IPReservation", "spec");
+    assert_defined::<IpamConfigurationSpec>("projectcalico.org/IPAMConfiguration", "spec");
+}
+
+#[test]
+fn every_key_of_policies_is_defined_and_no_other() {
+    let policies =
+        ["NetworkPolicy", "GlobalNetworkPolicy", "StagedNetworkPolicy", "StagedGlobalNetworkPolicy"];
+    for kind in policies.map(|kind| format!("projectcalico.org/{kind}")) {
+        assert_defined::<CalicoPolicySpec>(&kind, "spec");
+        assert_rules_defined(&kind);
+    }
+    assert_defined::<ProfileSpec>("projectcalico.org/Profile", "spec");
+    assert_rules_defined("projectcalico.org/Profile");
+    let staged = "projectcalico.org/StagedKubernetesNetworkPolicy";
+    assert_defined::<StagedKubernetesSpec>(staged, "spec");
+    assert_defined::<IngressRule>(staged, "spec.ingress.*");
+    assert_defined::<EgressRule>(staged, "spec.egress.*");
+    assert_defined::<TierSpec>("projectcalico.org/Tier", "spec");
+    assert_defined::<NetworkSetSpec>("projectcalico.org/NetworkSet", "spec");
+    assert_defined::<NetworkSetSpec>("projectcalico.org/GlobalNetworkSet", "spec");
+    assert_defined::<HostEndpointSpec>("projectcalico.org/HostEndpoint", "spec");
+    assert_defined::<ClusterPolicySpec>("policy.networking.k8s.io/ClusterNetworkPolicy", "spec");
+}
+
+#[track_caller]
+fn assert_rules_defined(kind: &str) {
+    for rules in ["spec.ingress.*", "spec.egress.*"] {
+        assert_defined::<CalicoRule>(kind, rules);
+        assert_defined::<IcmpMatch>(kind, &format!("{rules}.icmp"));
+        assert_defined::<HttpMatch>(kind, &format!("{rules}.http"));
+        for end in ["source", "destination"] {
+            assert_defined::<EntityRule>(kind, &format!("{rules}.{end}"));
+            assert_defined::<ServiceAccountMatch>(kind, &format!("{rules}.{end}.serviceAccounts"));
+        }
+    }
+}
+
+/// Compares an object in which every key has a value with its definition, and its parts that are objects too.
+#[track_caller]
+fn assert_written(object: impl Serialize, parts: &[&str]) {
+    let object = serde_json::to_value(object).unwrap();
+    let kind = format!("tartan.dev/{}", object["kind"].as_str().unwrap());
+    for path in parts {
+        let value = object.pointer(&format!("/{}", path.replace('.', "/").replace('*', "0"))).unwrap();
+        let schema = part(&kind, path);
+        assert_eq!(mistakes(value, &schema, path), Vec::<String>::new(), "{kind}");
+        assert_eq!(keys(&schema), value.as_object().unwrap().keys().cloned().collect(), "{kind}: {path}");
+    }
+}
+
+#[test]
+fn what_a_node_publishes_is_defined() {
+    let owner = KubeMeta { name: "n1".into(), uid: "u1".into(), ..KubeMeta::default() };
+    let labels = BTreeMap::from([("rack".to_owned(), "r1".to_owned())]);
+    let node = Node {
+        id: "0123456789abcdef0123456789abcdef".parse().unwrap(),
+        name: "n1".parse().unwrap(),
+        addresses: vec!["192.0.2.1/24".parse().unwrap()],
+        public_addresses: vec!["198.51.100.1".parse().unwrap()],
+        nat: Vec::new(),
+        mtu: Mtu::ETHERNET,
+        labels: labels.clone(),
+        sleeve: Some(SleeveEnd { port: SleeveEnd::PORT, key: Some(PublicKey::from_bytes([7; 32])) }),
+        unreachable: Some(vec!["fedcba9876543210fedcba9876543210".parse().unwrap()]),
+        knows: KNOWN_KINDS,
+        health: None,
+        loans: None,
+    };
+    let block = AddressBlockSpec {
+        network: "default".parse().unwrap(),
+        cidr: "10.244.3.0/24".parse().unwrap(),
+        node: node.id,
+        node_name: node.name.clone(),
+    };
+    let endpoint = PublishedEndpoint {
+        pod: "shop/web".parse().unwrap(),
+        network: block.network.clone(),
+        addresses: vec!["10.244.3.2".parse().unwrap()],
+        labels: Arc::new(valid_labels(&labels)),
+        ports: [NamedPort { name: "http".into(), protocol: Protocol::Tcp, port: 8080 }].into(),
+        service_account: "default".parse().ok(),
+        names: vec!["shop".parse().unwrap()],
+        mac: "02:00:5e:10:00:01".parse().ok(),
+        since_ms: 1,
+    };
+    let key = AttachmentKey { container: "c1".parse().unwrap(), interface: "eth0".parse().unwrap() };
+    let endpoints = NodeEndpoints::new(&owner, node.id, &BTreeMap::from([(key, endpoint)]));
+    assert_written(endpoints, &["endpoints.*", "endpoints.*.ports.*"]);
+    let bgp = json!({"asNumber": 64512, "routeReflectorClusterID": "192.0.2.1"});
+    let state =
+        NodeStateSpec { node, pod_cidrs: vec![block.cidr], bgp: serde_json::from_value(bgp).unwrap() };
+    assert_written(NodeState::new(&owner, state), &["spec", "spec.node", "spec.node.sleeve", "spec.bgp"]);
+    assert_written(AddressBlock::new(&owner, block), &["spec"]);
+}
+
+#[test]
+fn examples_of_the_documentation_are_valid() {
+    let schemas = schemas();
+    let mut count = 0;
+    for block in blocks().iter().filter(|block| block.language == "yaml" && block.text.contains("kind:")) {
+        for mut object in objects(&block.text) {
+            let text = |key: &str| object[key].as_str().unwrap_or_default().to_owned();
+            let name = format!("{}/{}", text("apiVersion").split('/').next().unwrap(), text("kind"));
+            let Some(schema) = schemas.get(&name) else { continue };
+            object.as_object_mut().unwrap().retain(|key, _| key == "spec");
+            assert_eq!(mistakes(&object, schema, &block.place), Vec::<String>::new());
+            count += 1;
+        }
+    }
+    assert!(count > 7, "only {count} objects were found");
+}
+
+/// Kubernetes, "Custom Resource Definition", section "Specifying a structural schema".
+#[test]
+fn definitions_are_structural_and_describe_every_field() {
+    fn check(schema: &Value, at: &str) {
+        let is_free = ["x-kubernetes-int-or-string", "x-kubernetes-preserve-unknown-fields"]
+            .iter()
+            .any(|key| schema[*key] == true);
+        assert!(schema["type"].is_string() || is_free, "{at} has no type");
+        for (key, inner) in schema["properties"].as_object().into_iter().flatten() {
+            assert!(inner["description"].is_string(), "{at}.{key} has no description");
+            check(inner, &format!("{at}.{key}"));
+        }
+        for key in ["items", "additionalProperties"] {
+            if let Some(inner) = schema.get(key) {
+                check(inner, &format!("{at}.{key}"));
+            }
+        }
+    }
+    let schemas = schemas();
+    assert_eq!(schemas.len(), 23);
+    for (name, schema) in schemas {
+        check(&schema, &name);
+    }
+}
+
+/// Lists the parts of a value that the API server would refuse or drop.
+fn mistakes(value: &Value, schema: &Value, at: &str) -> Vec<String> {
+    let is_whole = value.is_i64() || value.is_u64();
+    let is_right = match schema["type"].as_str() {
+        Some("object") => value.is_object(),
+        Some("array") => value.is_array(),
+        Some("string") => value.is_string(),
+        Some("boolean") => value.is_boolean(),
+        Some("integer") => is_whole,
+        _ if schema["x-kubernetes-int-or-string"] == true => is_whole || value.is_string(),
+        _ => true,
+    };
+    let is_listed = schema["enum"].as_array().is_none_or(|words| words.contains(value));
+    let number = value.as_i64().unwrap_or_default();
+    let is_within = schema["minimum"].as_i64().is_none_or(|least| number >= least)
+        && schema["maximum"].as_i64().is_none_or(|most| number <= most);
+    if !is_right || !is_listed || !is_within {
+        return vec![format!("{at}: {value} does not fit {schema}")];
+    }
+    let mut found = Vec::new();
+    for key in schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+        found.extend(value.get(key).is_none().then(|| format!("{at}: {key} is missing")));
+    }
+    for (key, inner) in value.as_object().into_iter().flatten() {
+        match schema["properties"].get(key).or(schema.get("additionalProperties")) {
+            Some(schema) => found.extend(mistakes(inner, schema, &format!("{at}.{key}"))),
+            None if schema["x-kubernetes-preserve-unknown-fields"] == true => {}
+            None => found.push(format!("{at}: {key} is not defined")),
+        }
+    }
+    for item in value.as_array().into_iter().flatten() {
+        found.extend(mistakes(item, &schema["items"], at));
+    }
+    found
+}

@@ -1,0 +1,173 @@
+//! The values of the chart, as `tartan manifest` reads and checks them.
+
+use std::collections::BTreeSet;
+use std::str::FromStr;
+
+use anyhow::{Result, anyhow};
+use serde::Deserialize;
+use serde_json::{Map, Value};
+use tartan_model::{Name, NetworkName, Port, UplinkChoice};
+use tartan_objects::network::{ApiVersion, ClusterNetwork, Kind, Metadata, Spec};
+use tartan_objects::object::from_yaml;
+
+use super::pod_settings::{Resources, Toleration};
+use crate::input::usage::{Usage, preset};
+
+const DEFAULTS: &str = include_str!("../../../../../deploy/chart/values.yaml");
+/// Let agents read Services. They always may by now, as policies name them, so the setting is taken and has no effect.
+pub(super) const FORMER_KEY: &str = "services";
+/// The longest name of a Secret. It becomes a part of a volume's name, which has at most 63 characters.
+pub(super) const MAX_SECRET: usize = 56;
+/// The key of the ClusterNetwork's `spec`.
+const NETWORK: &str = "network";
+
+/// A setting as it is typed.
+#[derive(Debug, Clone)]
+pub(super) struct Setting {
+    pub(super) key: String,
+    pub(super) value: Value,
+}
+
+/// The types of the values.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+#[allow(dead_code, reason = "some values are only checked for their type")]
+struct Values {
+    image: String,
+    image_pull_secrets: Vec<PullSecret>,
+    interface: String,
+    cni_bin_dir: String,
+    cni_conf_dir: String,
+    api_server_host: String,
+    api_server_port: Port,
+    secrets: Vec<NetworkName>,
+    metrics: bool,
+    health_port: Port,
+    metrics_port: Port,
+    sleeve_port: Port,
+    resources: Resources,
+    tolerations: Vec<Toleration>,
+    network: Spec,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(untagged, deny_unknown_fields, expecting = "expected the name of a Secret")]
+#[allow(dead_code, reason = "only the type is checked")]
+enum PullSecret {
+    Name(Name),
+    Reference { name: Name },
+}
+
+impl FromStr for Setting {
+    type Err = String;
+    fn from_str(text: &str) -> Result<Setting, String> {
+        let (key, value) = text.split_once('=').ok_or("write KEY=VALUE")?;
+        if key.is_empty() || key.split('.').any(str::is_empty) {
+            return Err("the key is missing: write KEY=VALUE".into());
+        }
+        let value = from_yaml(value);
+        let value = value.map_err(|error| format!("the value is not YAML: {error}"))?;
+        Ok(Setting { key: key.into(), value })
+    }
+}
+
+/// Returns the chart's default values.
+pub(super) fn defaults() -> Result<Map<String, Value>> {
+    serde_saphyr::from_str(DEFAULTS).map_err(|error| anyhow!("invalid chart values: {error}"))
+}
+
+/// Returns the values with these settings, and the network that they describe. Its `spec` in the values has only the named keys.
+///
+/// # Errors
+/// Fails with [`Usage`] if a setting is wrong.
+pub(super) fn with_settings(settings: impl Iterator<Item = Setting>) -> Result<(Value, ClusterNetwork)> {
+    let defaults = defaults()?;
+    let own_keys: Vec<&str> = defaults.keys().map(String::as_str).filter(|key| *key != NETWORK).collect();
+    let mut values = Value::Object(defaults.clone());
+    let mut names_api_port = false;
+    for Setting { key, value } in settings.filter(|setting| setting.key != FORMER_KEY) {
+        if let Some(word) = value.as_str().filter(|_| key == "preset") {
+            preset(word).map_err(|error| Usage(format!("--set preset: {error}")))?;
+        }
+        names_api_port |= key == "apiServerPort";
+        let is_own = key.split('.').next().is_some_and(|first| own_keys.contains(&first));
+        set(&mut values, (!is_own).then_some(NETWORK).into_iter().chain(key.split('.')), value);
+        // Each on its own, so that the message names it.
+        if let Err(error) = Values::deserialize(&values) {
+            let is_unknown = error.to_string().starts_with(&format!("unknown field `{key}`"));
+            let others = is_unknown.then(|| format!("; other settings are {}", own_keys.join(", ")));
+            let error = in_plain_words(&error.to_string());
+            return Err(Usage(format!("--set {key}: {error}{}", others.unwrap_or_default())).into());
+        }
+    }
+    let typed = Values::deserialize(&values)?;
+    typed.check().map_err(|(key, error)| Usage(format!("--set {key}: {error}")))?;
+    if names_api_port && typed.api_server_host.is_empty() {
+        return Err(
+            Usage("--set apiServerPort: it has no effect without apiServerHost; set both".into()).into()
+        );
+    }
+    let metadata = Metadata { name: "default".parse()? };
+    let (api_version, kind) = (ApiVersion::V1alpha1, Kind::ClusterNetwork);
+    Ok((values, ClusterNetwork { api_version, kind, metadata, spec: typed.network }))
+}
+
+impl Values {
+    /// Returns the first key whose value would make every agent fail, with the reason.
+    fn check(&self) -> Result<(), (&'static str, String)> {
+        if self.image.is_empty() || self.image.contains(char::is_whitespace) {
+            let example = "registry.example.com/tartan:0.3.0-dev";
+            return Err((
+                "image",
+                format!("{:?} is not a valid image name; expected one like {example}", self.image),
+            ));
+        }
+        if !self.interface.is_empty() {
+            self.interface.parse::<UplinkChoice>().map_err(|error| ("interface", error.to_string()))?;
+        }
+        for (key, directory) in [("cniBinDir", &self.cni_bin_dir), ("cniConfDir", &self.cni_conf_dir)] {
+            if !directory.starts_with('/') {
+                return Err((key, format!("{directory:?} is not an absolute path")));
+            }
+        }
+        let host = &self.api_server_host;
+        if !host.is_empty() && host.parse::<Name>().is_err() && host.parse::<std::net::IpAddr>().is_err() {
+            return Err((
+                "apiServerHost",
+                format!("{host:?} is not a host name or IP address; set the port with apiServerPort"),
+            ));
+        }
+        if self.metrics && self.metrics_port == self.health_port {
+            return Err(("metricsPort", "it must differ from healthPort".into()));
+        }
+        if let Some(name) = self.resources.limit_below_request() {
+            return Err(("resources", format!("the limit of {name} is below resources.requests.{name}")));
+        }
+        if let Some(long) = self.secrets.iter().find(|name| name.as_str().len() > MAX_SECRET) {
+            return Err(("secrets", format!("{long} has over {MAX_SECRET} characters")));
+        }
+        let mut seen = BTreeSet::new();
+        let twice = self.secrets.iter().find(|name| !seen.insert(*name));
+        twice.map_or(Ok(()), |twice| Err(("secrets", format!("{twice} is listed twice; remove one"))))
+    }
+}
+
+/// Replaces the names of Rust types in a parser's message.
+fn in_plain_words(error: &str) -> String {
+    error
+        .replace("expected a nonzero u16", "expected a port from 1 to 65535")
+        .replace("expected a sequence", "expected a list in brackets, as in [a, b]")
+}
+
+/// Sets the value at a path of keys.
+fn set<'a>(values: &mut Value, path: impl Iterator<Item = &'a str>, value: Value) {
+    let mut place = values;
+    for key in path {
+        if !place.is_object() {
+            *place = Value::Object(Map::new());
+        }
+        let Some(keys) = place.as_object_mut() else { return };
+        place = keys.entry(key).or_insert(Value::Null);
+    }
+    *place = value;
+}

@@ -1,0 +1,52 @@
+//! Waits until agents have accepted the network. The chart's hook does this, so that a held change fails the Helm upgrade.
+
+use std::fs;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail};
+use serde_json::Value;
+use tartan_kube_incluster::ApiServer;
+
+use super::first_network::{NETWORKS, NODES};
+use crate::client::kubectl::{items, text};
+
+/// Where the hook mounts the encryption password.
+const PASSWORD: &str = "/etc/tartan/secrets/encryption/password";
+/// How long agents may take for a verdict. Kubelets take up to two minutes to pass a new Secret to running pods.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(180);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns the outcome in words.
+///
+/// # Errors
+/// Fails with the agents' reason if they do not accept the network's current version.
+pub(super) fn wait(api: &ApiServer) -> Result<&'static str> {
+    let start = Instant::now();
+    loop {
+        let networks = api.list(&format!("{NETWORKS}?fieldSelector=metadata.name%3Ddefault"))?;
+        let Some(network) = networks.first() else { return Ok("there is no network to check") };
+        let is_current = |condition: &&Value| {
+            text(condition, "/type") == Some("Accepted")
+                && condition.get("observedGeneration") == network.pointer("/metadata/generation")
+        };
+        let is_late = start.elapsed() >= VERDICT_TIMEOUT;
+        match items(network, "/status/conditions").find(is_current) {
+            Some(verdict) if text(verdict, "/status") == Some("True") => {
+                return Ok("the agents have accepted the network");
+            }
+            Some(verdict) => {
+                let message = text(verdict, "/message").unwrap_or_default();
+                let is_password_coming =
+                    message.contains("password") && fs::metadata(PASSWORD).is_ok_and(|file| file.len() > 0);
+                if is_late || !is_password_coming {
+                    bail!("the agents do not accept the ClusterNetwork: {message}");
+                }
+            }
+            None if api.list(&format!("{NODES}?limit=1"))?.is_empty() => return Ok("no agent has run yet"),
+            None if is_late => bail!("no agent has checked the ClusterNetwork; run: kubectl tartan status"),
+            None => {}
+        }
+        sleep(POLL_INTERVAL);
+    }
+}

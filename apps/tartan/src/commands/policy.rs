@@ -1,0 +1,211 @@
+//! Commands that analyze all policies, of an agent or in files: `plan`, and `policy lint`, `test` and `graph`.
+
+mod documents;
+mod expected;
+mod graph;
+mod mesh_settings;
+pub(crate) mod suggest;
+pub(crate) mod unused;
+
+use std::path::PathBuf;
+
+use anyhow::{Result, bail};
+use tartan_api::explain::{Explain, RuleName, Verdict};
+use tartan_api::rpc::Request;
+use tartan_api::verb::{GraphEdge, GraphFocus, LintRow, Plan};
+use tartan_objects::object::Object;
+use tartan_policy::analysis::{
+    Finding, MAX_GROUPS, OfflineCluster, differences, graph as graph_of, groups_left_out, lint as lint_of,
+    name_sample_addresses as words_of, unmatched,
+};
+use tartan_policy::form::PolicyId;
+
+use crate::args::{Offline, PlanArgs};
+use crate::client::agent::Agent;
+use crate::input::files::{self, BadInput};
+use crate::input::manifest::{Manifest, Reading};
+use crate::output::say;
+
+pub(crate) use expected::Difference;
+pub(crate) use graph::{Graph, Matrix, dot};
+
+/// Returns what objects would change, or what differs between two sets of them.
+///
+/// # Errors
+/// When the files are wrong, or the agent does not answer.
+pub(crate) fn plan(agent: impl FnOnce() -> Result<Agent>, args: &PlanArgs) -> Result<Plan> {
+    let (Some(from), Some(to)) = (&args.from, &args.to) else {
+        return plan_of(&agent()?, files::read(&args.files, &Reading::default())?);
+    };
+    let (before, after) = (site(std::slice::from_ref(from))?, site(std::slice::from_ref(to))?);
+    let (found, words) =
+        before.survey(|was| after.survey(|will_be| (differences(was, will_be), words_of(&[was, will_be]))));
+    let called = |policy: &PolicyId, rule| after.rule_name(policy, rule);
+    let known = before.survey(|survey| unmatched(survey, &|_| true));
+    let is_new = |finding: &Finding| !known.contains(finding);
+    let unmatched = after.survey(|survey| unmatched(survey, &|_| true));
+    unmatched.iter().filter(|it| is_new(it)).for_each(|finding| warn(&finding.row(&called)));
+    let verdicts = found.changes.iter().map(|change| change.row(&called, &words)).collect();
+    Ok(Plan { verdicts, left_out: found.left_out, ..Plan::default() })
+}
+
+/// Returns what these objects would change.
+///
+/// # Errors
+/// Fails if an object is refused, or the agent does not answer.
+pub(crate) fn plan_of(agent: &Agent, objects: Vec<Object>) -> Result<Plan> {
+    warn_of_unmatched(agent, &objects);
+    agent.ask_about(objects, |objects| Request::Plan { objects })
+}
+
+/// Warns of selectors in these objects that match nothing in the cluster: a typing mistake in one leaves a pod open.
+pub(crate) fn warn_of_unmatched(agent: &Agent, objects: &[Object]) {
+    if !objects.iter().any(|object| matches!(object, Object::NetworkPolicy(_) | Object::Policy(_))) {
+        return;
+    }
+    // Agents of earlier releases do not know the request. Every other failure shows in the request that follows.
+    let rows: Result<Vec<LintRow>> = agent.ask(&Request::Unmatched { objects: objects.to_vec() });
+    rows.iter().flatten().for_each(warn);
+}
+
+fn warn(LintRow { rule, message, .. }: &LintRow) {
+    let namespace = rule.namespace.as_ref().map(|namespace| format!("{namespace}/")).unwrap_or_default();
+    say(format_args!("warning: {} {namespace}{}: {message}", rule.kind, rule.name));
+}
+
+fn warn_if_incomplete(left_out: u64) {
+    if left_out > 0 {
+        say(format_args!(
+            "warning: the graph is incomplete: {left_out} groups were omitted, because at most {MAX_GROUPS} are analyzed"
+        ));
+    }
+}
+
+/// Returns rules that do not do what they seem to, and settings of a service mesh in files that leave a gap.
+///
+/// # Errors
+/// As [`plan`].
+pub(crate) fn lint(agent: impl FnOnce() -> Result<Agent>, objects: &Offline) -> Result<Vec<LintRow>> {
+    if objects.files.is_empty() {
+        return agent()?.ask(&Request::Lint);
+    }
+    let Manifest { objects, documents, .. } = files::read_with_documents(&objects.files)?;
+    let site = OfflineCluster::new(&objects);
+    let called = |policy: &PolicyId, rule| site.rule_name(policy, rule);
+    let has_pods = objects.iter().any(|object| matches!(object, Object::Pod(_)));
+    let is_judged = |finding: &Finding| {
+        has_pods || finding.selector.as_ref().is_none_or(|selector| site.targets_host_endpoints(selector))
+    };
+    let needs_nodes =
+        |finding: &Finding| finding.selector.as_ref().is_some_and(|it| site.lacks_nodes_for(it));
+    let (for_nodes, findings): (Vec<Finding>, Vec<Finding>) =
+        site.survey(lint_of).into_iter().partition(needs_nodes);
+    if !for_nodes.is_empty() {
+        say(format_args!(
+            "the files contain no nodes, so rules that select nodes were not checked; add the output of kubectl get nodes -o yaml"
+        ));
+    }
+    let (judged, others): (Vec<Finding>, Vec<Finding>) = findings.into_iter().partition(is_judged);
+    let mut rows: Vec<LintRow> = judged.iter().map(|finding| finding.row(&called)).collect();
+    if !others.is_empty() {
+        say(format_args!(
+            "the files contain no pods, so policies that select pods were not checked; add the output of \
+             kubectl get pods,namespaces,serviceaccounts -A -o yaml"
+        ));
+    }
+    rows.extend(mesh_settings::gaps(&documents));
+    rows.extend(documents::second_authorizers(&documents));
+    rows.extend(documents::unenforced(&documents));
+    Ok(rows)
+}
+
+/// Returns the connections that policies allow. With a focus, returns only those of its pods.
+///
+/// # Errors
+/// As [`plan`], and when the focus has no allowed connection or does not exist.
+pub(crate) fn edges(
+    agent: impl FnOnce() -> Result<Agent>,
+    objects: &Offline,
+    focus: Option<&GraphFocus>,
+) -> Result<Vec<GraphEdge>> {
+    let edges = if objects.files.is_empty() {
+        let agent = agent()?;
+        // Agents of earlier releases do not know the request.
+        warn_if_incomplete(agent.ask(&Request::GroupsLeftOut).unwrap_or(0));
+        match focus {
+            Some(focus) => agent.ask_if_known(&Request::GraphOf(focus.clone()), "cannot filter the graph")?,
+            None => agent.ask(&Request::Graph)?,
+        }
+    } else {
+        site(&objects.files)?.survey(|survey| {
+            warn_if_incomplete(groups_left_out(survey));
+            graph_of(survey, focus)
+        })
+    };
+    if edges.is_empty() && focus.is_none() {
+        say(format_args!(
+            "warning: the graph is empty; with -f, the files must also contain the pods or their workloads"
+        ));
+    }
+    match focus.filter(|_| edges.is_empty()) {
+        Some(focus) => bail!("{focus} does not exist, or no connection from or to it is allowed"),
+        None => Ok(edges),
+    }
+}
+
+/// Returns what is not as files say, up to the first file with a difference.
+///
+/// # Errors
+/// As [`plan`], and when an end is not known.
+pub(crate) fn test(
+    agent: impl FnOnce() -> Result<Agent>,
+    expected: &[PathBuf],
+    objects: &Offline,
+) -> Result<Vec<Difference>> {
+    let expected = expected.iter().map(|file| expected::read(file)).collect::<Result<Vec<_>, BadInput>>()?;
+    let judge = if objects.files.is_empty() {
+        Judge::Agent(agent()?)
+    } else {
+        let objects = files::read_offline(&objects.files)?;
+        let site = OfflineCluster::new(&objects);
+        expected.iter().for_each(|list| expected::warn_of_unknown_nodes(list, &objects, &site));
+        Judge::Site(Box::new(site))
+    };
+    for list in expected {
+        let found = list.iter().map(|one| one.compare(|asked| judge.ask(asked)));
+        let found: Vec<Option<Difference>> = found.collect::<Result<_>>()?;
+        if let Judge::Site(site) = &judge {
+            expected::warn_of_unknown_addresses(&list, site);
+        }
+        if found.iter().any(Option::is_some) {
+            return Ok(found.into_iter().flatten().collect());
+        }
+    }
+    Ok(Vec::new())
+}
+
+/// Who says what becomes of a connection.
+enum Judge {
+    Agent(Agent),
+    Site(Box<OfflineCluster>),
+}
+
+impl Judge {
+    fn ask(&self, asked: &Explain) -> Result<(Verdict, Option<RuleName>)> {
+        match self {
+            Judge::Agent(agent) => {
+                let told = agent.explain(asked)?;
+                Ok((told.verdict, told.rule))
+            }
+            Judge::Site(site) => {
+                let told = site.explain(asked).map_err(|error| BadInput::File(error.to_string()))?;
+                let rule = told.decisive.map(|step| site.rule_name(&step.policy, step.rule));
+                Ok((told.verdict, rule))
+            }
+        }
+    }
+}
+
+fn site(files: &[PathBuf]) -> Result<OfflineCluster, BadInput> {
+    Ok(OfflineCluster::new(&files::read_offline(files)?))
+}

@@ -1,0 +1,155 @@
+//! The files that flannel, Canal and their CNI plugins keep on a node.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use serde_json::{Value, json};
+use tartan_api::conflist::{PLUGIN, is_config};
+
+use crate::client::kubectl::{items, text};
+
+/// The names of the configurations in the manifests of flannel and Canal. Their rules may outlive the files.
+const NETWORK_NAMES: [&str; 2] = ["cbr0", "k8s-pod-network"];
+const PLUGINS: [&str; 3] = ["flannel", "calico", "calico-ipam"];
+/// Directories below the node's root. `/run/calico` stays, because a cgroup file system may be mounted there.
+const STATE: [&str; 3] = ["run/flannel", "var/lib/cni/flannel", "var/lib/calico"];
+
+/// The files that were found.
+#[derive(Debug, Default)]
+pub(super) struct Files {
+    configs: Vec<(PathBuf, Value)>,
+    others: Vec<PathBuf>,
+    root: PathBuf,
+    /// The configurations that a migration cannot handle.
+    pub(super) problems: Vec<String>,
+}
+
+impl Files {
+    /// Searches the directories of CNI configurations and plugins, and the node's `root`.
+    pub(super) fn find(configs: &Path, plugins: &Path, root: &Path) -> Result<Files> {
+        let mut files = Files { root: root.into(), ..Files::default() };
+        for entry in fs::read_dir(configs).with_context(|| format!("cannot read {}", configs.display()))? {
+            let path = entry?.path();
+            if !path.is_file() || !is_config(&path.to_string_lossy()) {
+                continue;
+            }
+            let bytes = fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+            let config: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+            let types: Vec<&str> =
+                items(&config, "/plugins").chain([&config]).filter_map(|it| text(it, "/type")).collect();
+            let name = path.file_name().unwrap_or_default().display();
+            if types.iter().any(|name| name.starts_with("multus")) {
+                files.problems.push(format!(
+                    "{name} configures Multus; migrate this node by hand (docs/guides/moving-from-flannel.md)"
+                ));
+            } else if text(&config, "/type").is_some_and(|name| PLUGINS.contains(&name)) {
+                files
+                    .problems
+                    .push(format!("{name} is not a list of plugins; upgrade flannel's manifest first"));
+            } else if types.iter().any(|name| PLUGINS.contains(name)) {
+                files.configs.push((path, config));
+            }
+        }
+        let leases =
+            files.network_names().into_iter().map(|name| root.join("var/lib/cni/networks").join(name));
+        let others =
+            leases.chain(STATE.map(|path| root.join(path))).chain(PLUGINS.map(|name| plugins.join(name)));
+        files.others = others
+            .chain([configs.join("calico-kubeconfig")])
+            .filter(|it| it.symlink_metadata().is_ok())
+            .collect();
+        Ok(files)
+    }
+
+    pub(super) fn has_config(&self) -> bool {
+        !self.configs.is_empty()
+    }
+
+    /// Returns the names by which the previous network's plugins mark their rules and leases.
+    pub(super) fn network_names(&self) -> Vec<&str> {
+        let named = self.configs.iter().filter_map(|(_, config)| text(config, "/name"));
+        // A name becomes part of a path that is deleted.
+        let is_valid = |name: &&str| name.starts_with(char::is_alphanumeric) && !name.contains('/');
+        named.filter(|name| is_valid(name) && !NETWORK_NAMES.contains(name)).chain(NETWORK_NAMES).collect()
+    }
+
+    fn paths(&self) -> impl Iterator<Item = &PathBuf> {
+        self.others.iter().chain(self.configs.iter().map(|(path, _)| path))
+    }
+
+    /// Describes each file.
+    pub(super) fn objects(&self) -> impl Iterator<Item = String> {
+        let on_node = |path: &PathBuf| Path::new("/").join(path.strip_prefix(&self.root).unwrap_or(path));
+        self.paths().map(move |path| format!("file {}", on_node(path).display()))
+    }
+
+    /// Puts a plugin that refuses new pods at the start of each configuration. Runtimes need the configuration to delete the
+    /// remaining pods completely, with the rules for their host ports.
+    pub(super) fn pause(mut self) -> Result<()> {
+        let pause = json!({"type": PLUGIN, "paused": true});
+        for (path, config) in &mut self.configs {
+            let Some(plugins) = config.get_mut("plugins").and_then(Value::as_array_mut) else { continue };
+            if !plugins.contains(&pause) {
+                plugins.insert(0, pause.clone());
+                tartan_files::replace(path, format!("{config:#}\n").as_bytes(), 0o644)
+                    .with_context(|| format!("cannot write {}", path.display()))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes all files, the configurations last.
+    pub(super) fn remove(&self) -> Result<()> {
+        self.paths().try_for_each(|path| {
+            let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+            removed.with_context(|| format!("cannot remove {}", path.display()))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_previous_networks_files_are_paused_and_removed() {
+        let root = tempfile::tempdir().unwrap();
+        let write = |path: &str, text: &str| {
+            let path = root.path().join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(&path, text).unwrap();
+            path
+        };
+        let find = || Files::find(&root.path().join("net.d"), &root.path().join("bin"), root.path()).unwrap();
+        let canal = write(
+            "net.d/10-canal.conflist",
+            r#"{"name": "..", "plugins": [{"type": "calico"}, {"type": "portmap"}]}"#,
+        );
+        let old = [
+            "bin/calico",
+            "net.d/calico-kubeconfig",
+            "run/flannel/subnet.env",
+            "var/lib/cni/networks/cbr0/10.244.1.2",
+        ];
+        let old = old.map(|path| write(path, ""));
+        let others = ["bin/portmap", "net.d/87-podman.conflist", "var/lib/cni/networks/podman/lock"]
+            .map(|path| write(path, "{}"));
+        find().pause().unwrap();
+        find().pause().unwrap();
+        let paused: Value = serde_json::from_slice(&fs::read(&canal).unwrap()).unwrap();
+        assert_eq!(
+            paused["plugins"],
+            json!([{"type": PLUGIN, "paused": true}, {"type": "calico"}, {"type": "portmap"}])
+        );
+        find().remove().unwrap();
+        assert!(
+            !canal.exists()
+                && !old.iter().any(|path| path.exists())
+                && others.iter().all(|path| path.exists())
+        );
+        assert_eq!((find().objects().count(), find().problems.len()), (0, 0));
+        write("net.d/00-multus.conf", r#"{"type": "multus-shim"}"#);
+        assert_eq!(find().problems.len(), 1);
+    }
+}

@@ -1,0 +1,363 @@
+//! `tartan bgp config`: the configuration of a router outside, for its sessions with the cluster's nodes.
+
+mod bird;
+mod frr;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+use tartan_api::rpc::Request;
+use tartan_api::verb::{BgpPeerRow, NodeRow};
+use tartan_model::{Cidr, Family, InterfaceAddress, NodeName};
+use tartan_objects::calico::{AsNumber, BgpConfigurationSpec, BgpPeer, BgpPeerSpec, GLOBAL, PeerAddress};
+use tartan_objects::network::{Bgp, BgpRole, Network};
+use tartan_objects::object::{Object, ObjectKind};
+use tartan_objects::secret::{FOLDER, SecretKeyRef};
+
+use crate::args::RouterSoftware;
+use crate::client::agent::Agent;
+use crate::input::usage::Usage;
+
+/// The most prefixes that a node may announce: as many as other nodes accept from it.
+const MAX_PREFIXES: u32 = 10_000;
+/// Stands where the password belongs.
+const PASSWORD: &str = "PASSWORD";
+/// A comment on sessions that are not on the nodes' uplink subnet.
+const MULTIHOP: &str =
+    "These nodes are on another subnet. If they connect through a second interface, use its addresses.";
+
+/// The sessions of one router with the nodes.
+#[derive(Debug)]
+struct Router {
+    /// The number of its autonomous system.
+    asn: u32,
+    /// The ranges that nodes announce routes to.
+    ranges: Vec<Cidr>,
+    groups: Vec<Group>,
+}
+
+/// The nodes that one of the router's addresses speaks with on the same terms.
+#[derive(Debug)]
+struct Group {
+    terms: Terms,
+    nodes: Vec<(NodeName, IpAddr)>,
+}
+
+/// How nodes speak with a router.
+#[derive(Debug, PartialEq, Eq)]
+struct Terms {
+    /// The router's address.
+    router: IpAddr,
+    /// The number of the autonomous system that the nodes take it to be in.
+    router_as: u32,
+    /// The number of the nodes' autonomous system.
+    node_as: u32,
+    password: Option<SecretKeyRef>,
+    /// The most links that packets may cross (RFC 5082).
+    ttl_security: Option<u8>,
+    /// The router is not on the subnet of the nodes' uplink.
+    is_multihop: bool,
+    bfd: bool,
+    /// What the router's autonomous system is to that of the nodes, if that is known and another one.
+    role: Option<BgpRole>,
+    /// The nodes have no IPv4 address: their IPv4 routes have IPv6 next hops (RFC 8950).
+    ipv4_by_ipv6: bool,
+}
+
+/// What decides about the sessions of routers.
+#[derive(Debug, Default)]
+struct Cluster {
+    nodes: Vec<NodeRow>,
+    /// The networks whose routes are told by BGP, by name.
+    networks: Vec<Network>,
+    /// The ranges of IPPools, which take the place of the first network's own pools.
+    ip_pools: Vec<Cidr>,
+    /// The BGPConfiguration of all nodes.
+    configuration: BgpConfigurationSpec,
+    peers: Vec<BgpPeer>,
+    /// The AS numbers of nodes that have one of their own, by the node's name.
+    as_numbers: BTreeMap<String, u32>,
+    /// The sessions of the node that is asked.
+    sessions: Vec<BgpPeerRow>,
+}
+
+/// Returns the text to append to a router's configuration. Without an address it is for the only router that nodes speak
+/// with.
+///
+/// # Errors
+/// When no router is meant, or several are.
+pub(crate) fn config(agent: &Agent, software: RouterSoftware, addresses: &[IpAddr]) -> Result<String> {
+    let router = Cluster::read(agent)?.router(addresses)?;
+    Ok(match software {
+        RouterSoftware::Bird => bird::text(&router),
+        RouterSoftware::Frr => frr::text(&router),
+    })
+}
+
+impl Cluster {
+    fn read(agent: &Agent) -> Result<Cluster> {
+        let (nodes, sessions) = (agent.ask(&Request::Nodes)?, agent.ask(&Request::BgpPeers)?);
+        let mut cluster = Cluster { nodes, sessions, ..Cluster::default() };
+        let kinds = [
+            ObjectKind::ClusterNetwork,
+            ObjectKind::IpPool,
+            ObjectKind::BgpConfiguration,
+            ObjectKind::BgpPeer,
+            ObjectKind::Node,
+        ];
+        for kind in kinds {
+            let objects: Vec<Object> = agent.ask(&Request::Get { kind, name: None })?;
+            objects.into_iter().for_each(|object| cluster.add(object));
+        }
+        Ok(cluster)
+    }
+
+    fn add(&mut self, object: Object) {
+        match object {
+            Object::ClusterNetwork(network) => {
+                self.networks.extend(network.resolve().ok().filter(|network| network.bgp.is_some()));
+            }
+            Object::IpPool(pool) if pool.spec.is_for_pods() => self.ip_pools.extend(pool.spec.cidr),
+            Object::BgpConfiguration(all) if all.metadata.name.as_str() == GLOBAL => {
+                self.configuration = all.spec;
+            }
+            Object::BgpPeer(peer) => self.peers.push(peer),
+            Object::Node(node) => {
+                let number = node.spec.bgp.as_number.map(AsNumber::get);
+                self.as_numbers.extend(number.map(|number| (node.metadata.name.to_string(), number)));
+            }
+            _ => {}
+        }
+    }
+
+    fn router(&self, addresses: &[IpAddr]) -> Result<Router, Usage> {
+        if self.networks.is_empty() {
+            let reason = "BGP is not enabled; apply a ClusterNetwork with `preset: calico` or `fabric: bgp`";
+            return Err(Usage(reason.into()));
+        }
+        let routers = self.routers();
+        let known = || {
+            let names = routers.iter().map(|(address, numbers)| {
+                let numbers: Vec<String> = numbers.iter().map(ToString::to_string).collect();
+                format!("{address} (AS {})", numbers.join(" or "))
+            });
+            names.collect::<Vec<_>>().join(", ")
+        };
+        let addresses: BTreeSet<IpAddr> = match (addresses, routers.len()) {
+            (_, 0) => {
+                return Err(Usage(
+                    "no router is configured as a BGP peer; add yours to spec.bgp.peers of a ClusterNetwork, or \
+                     create a BGPPeer"
+                        .into(),
+                ));
+            }
+            ([], count) if count == 1 || self.are_of_one_router(routers.keys()) => {
+                routers.keys().copied().collect()
+            }
+            ([], _) => {
+                return Err(Usage(format!(
+                    "nodes peer with several routers; add --router ADDRESS for each address of the router to configure: {}",
+                    known()
+                )));
+            }
+            (named, _) => named.iter().copied().collect(),
+        };
+        if let Some(address) = addresses.iter().find(|address| !routers.contains_key(*address)) {
+            return Err(Usage(format!(
+                "--router {address}: nodes do not peer with this address; they peer with {}",
+                known()
+            )));
+        }
+        let groups = self.groups(&addresses);
+        let Some(first) = groups.first() else {
+            return Err(Usage(self.why_nobody_speaks_with(&addresses)));
+        };
+        if groups.iter().any(|group| group.terms.router_as != first.terms.router_as) {
+            return Err(Usage(several_ases(&groups)));
+        }
+        Ok(Router { asn: first.terms.router_as, ranges: self.ranges(), groups })
+    }
+
+    /// Whether sessions with all these addresses are established, and show the same AS and BGP identifier.
+    fn are_of_one_router<'a>(&self, addresses: impl Iterator<Item = &'a IpAddr>) -> bool {
+        let identity = |address: &IpAddr| {
+            let session = self.sessions.iter().find(|session| session.address == *address)?;
+            Some((session.asn, session.router_id?))
+        };
+        let identities: Option<BTreeSet<_>> = addresses.map(identity).collect();
+        identities.is_some_and(|identities| identities.len() == 1)
+    }
+
+    /// Returns why there would be no session with any of these addresses.
+    fn why_nobody_speaks_with(&self, addresses: &BTreeSet<IpAddr>) -> String {
+        let is_spoken_with =
+            |address: &IpAddr| self.nodes.iter().any(|node| self.terms(node, *address).is_some());
+        if addresses.iter().any(is_spoken_with) {
+            return "no node has an address of the same family as this router".into();
+        }
+        let is_named = |peer: &&BgpPeer| addresses.iter().any(|address| is_with(&peer.spec, *address));
+        let selections = self.peers.iter().filter(is_named).filter_map(|peer| {
+            let BgpPeerSpec { node, node_selector, .. } = &peer.spec;
+            let node = node.as_ref().map(|node| format!("node: {node}"));
+            let selector = || Some(format!("nodeSelector: {}", node_selector.as_ref()?.as_str()));
+            Some(format!("`{}` of BGPPeer {}", node.or_else(selector)?, peer.metadata.name))
+        });
+        format!(
+            "no node peers with this router: none matches {}; `tartan nodes -o json` shows their labels",
+            selections.collect::<Vec<_>>().join(" or ")
+        )
+    }
+
+    /// The routers outside, each with the numbers of the ASes that it is said to be in.
+    fn routers(&self) -> BTreeMap<IpAddr, BTreeSet<u32>> {
+        let of_networks = self.bgp().flat_map(|bgp| &bgp.peers);
+        let of_networks = of_networks.map(|router| (router.address, router.as_number.get()));
+        let written = self.peers.iter().filter_map(|peer| {
+            let PeerAddress(address) = peer.spec.peer_ip?;
+            Some((address, peer.spec.as_number?.get()))
+        });
+        let is_node = |address: &IpAddr| {
+            self.nodes.iter().flat_map(|node| &node.addresses).any(|own| own.address() == *address)
+        };
+        let mut routers: BTreeMap<IpAddr, BTreeSet<u32>> = BTreeMap::new();
+        for (address, asn) in of_networks.chain(written).filter(|(address, _)| !is_node(address)) {
+            routers.entry(address).or_default().insert(asn);
+        }
+        routers
+    }
+
+    /// The ranges that nodes announce routes to: pods' and Services'.
+    fn ranges(&self) -> Vec<Cidr> {
+        let networks = self.networks.iter().skip(usize::from(!self.ip_pools.is_empty()));
+        let pools = networks.flat_map(Network::ranges);
+        let pods = pools.chain(self.ip_pools.iter().copied());
+        Cidr::aggregate(pods.chain(self.configuration.service_ranges()))
+    }
+
+    fn groups(&self, addresses: &BTreeSet<IpAddr>) -> Vec<Group> {
+        let mut groups: Vec<Group> = Vec::new();
+        let pairs = addresses.iter().flat_map(|address| self.nodes.iter().map(move |node| (*address, node)));
+        for (address, node) in pairs {
+            let session = address_towards(node, address).zip(self.terms(node, address));
+            let Some((own, terms)) = session else { continue };
+            let member = (node.name.clone(), own);
+            match groups.iter_mut().find(|group| group.terms == terms) {
+                Some(group) => group.nodes.push(member),
+                None => groups.push(Group { terms, nodes: vec![member] }),
+            }
+        }
+        groups
+    }
+
+    /// How a node speaks with a router; None if it does not. BGPPeers win over networks, and those about all nodes over
+    /// others, as the agents have it.
+    fn terms(&self, node: &NodeRow, router: IpAddr) -> Option<Terms> {
+        let is_meant = |peer: &&BgpPeerSpec| {
+            is_with(peer, router)
+                && peer.node.as_ref().is_none_or(|name| *name == node.name)
+                && peer.node_selector.as_ref().is_none_or(|selector| selector.matches(&node.labels))
+        };
+        let is_about_some = |peer: &&BgpPeerSpec| peer.node.is_some() || peer.node_selector.is_some();
+        let written = self.peers.iter().map(|peer| &peer.spec).filter(is_meant).min_by_key(is_about_some);
+        let of_networks = self.bgp().flat_map(|bgp| &bgp.peers).find(|peer| peer.address == router);
+        let (router_as, password, ttl_security) = match (written, of_networks) {
+            (Some(peer), _) => (peer.as_number?.get(), &peer.password, peer.ttl_security),
+            (None, Some(peer)) => (peer.as_number.get(), &peer.password, peer.ttl_security.then_some(1)),
+            (None, None) => return None,
+        };
+        let usual = || {
+            let configured = self.configuration.as_number.map(AsNumber::get);
+            configured.or_else(|| self.bgp().next().map(|bgp| bgp.as_number.get()))
+        };
+        let is_multihop = !node.addresses.iter().any(|own| own.network().contains(router));
+        let has_ipv4 = node.addresses.iter().any(|own| own.family() == Family::Ipv4);
+        let node_as = self.as_numbers.get(node.name.as_str()).copied().or_else(usual)?;
+        let local_role = of_networks.and_then(|peer| peer.local_role).filter(|_| node_as != router_as);
+        Some(Terms {
+            router,
+            router_as,
+            node_as,
+            password: password.as_ref().map(|source| source.secret_key_ref.clone()),
+            ttl_security,
+            is_multihop,
+            // BGPPeers have no keys for these.
+            bfd: of_networks.is_some_and(|peer| peer.bfd) && !is_multihop,
+            role: local_role.map(BgpRole::counterpart),
+            ipv4_by_ipv6: !has_ipv4,
+        })
+    }
+
+    fn bgp(&self) -> impl Iterator<Item = &Bgp> {
+        self.networks.iter().filter_map(|network| network.bgp.as_ref())
+    }
+}
+
+/// Whether a BGPPeer is about sessions with this address.
+fn is_with(peer: &BgpPeerSpec, address: IpAddr) -> bool {
+    peer.peer_ip == Some(PeerAddress(address))
+}
+
+/// Says what nodes expect of a router that would be in several ASes: one node for each.
+fn several_ases(groups: &[Group]) -> String {
+    let expectation = |Group { terms, nodes }: &Group| {
+        let (node, _) = nodes.first()?;
+        Some((terms.router_as, format!("node {node} expects {} in AS {}", terms.router, terms.router_as)))
+    };
+    let expected: BTreeMap<u32, String> = groups.iter().filter_map(expectation).collect();
+    let expected: Vec<String> = expected.into_values().collect();
+    format!(
+        "the BGP peer settings put the router in several ASes: {}; correct asNumber, or specify the addresses of only one router",
+        expected.join(", ")
+    )
+}
+
+/// The address that a node connects from; None if it has none of the router's family.
+fn address_towards(node: &NodeRow, router: IpAddr) -> Option<IpAddr> {
+    let own = node.addresses.iter().find(|own| own.network().contains(router));
+    let own = own.or_else(|| node.addresses.iter().find(|own| own.address().is_ipv4() == router.is_ipv4()));
+    own.map(InterfaceAddress::address)
+}
+
+impl Router {
+    /// The families of the routes, each with the ranges that nodes announce.
+    fn families(&self) -> impl Iterator<Item = (Family, Vec<Cidr>)> {
+        Family::ALL.into_iter().filter_map(|family| {
+            let ranges = self.ranges.iter().filter(|range| range.family() == family);
+            let ranges: Vec<Cidr> = ranges.copied().collect();
+            (!ranges.is_empty()).then_some((family, ranges))
+        })
+    }
+}
+
+impl Terms {
+    /// The file on the nodes that has the password.
+    fn password_file(&self) -> Option<PathBuf> {
+        self.password.as_ref().map(|key| key.path(Path::new(FOLDER)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_router_may_have_several_addresses() {
+        let addresses: [IpAddr; 2] = ["192.0.2.254", "2001:db8::254"].map(|address| address.parse().unwrap());
+        let is_one = |ids: [Option<&str>; 2]| {
+            let sessions = addresses.iter().zip(ids).map(|(address, id)| {
+                let session = json!({"name": "r1", "address": address, "as": 65000, "state": "Established",
+                    "received": 0, "accepted": 0, "advertised": 0, "router_id": id});
+                serde_json::from_value(session).unwrap()
+            });
+            let cluster = Cluster { sessions: sessions.collect(), ..Cluster::default() };
+            cluster.are_of_one_router(addresses.iter())
+        };
+        assert!(is_one([Some("192.0.2.254"); 2]));
+        assert!(!is_one([Some("192.0.2.254"), Some("192.0.2.253")]));
+        assert!(!is_one([Some("192.0.2.254"), None]), "there is no session");
+    }
+}

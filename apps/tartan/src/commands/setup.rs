@@ -1,0 +1,541 @@
+//! `tartan init` and `tartan join`: from a running agent to containers that reach each other.
+
+mod config;
+pub(crate) mod docker;
+pub(crate) mod firewall;
+mod interrupt;
+mod mesh_join;
+pub(crate) mod network;
+mod outside;
+pub(crate) mod podman;
+mod ranges;
+mod runtime;
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use serde::Serialize;
+use tartan_api::docker::RESTART_MARKER;
+use tartan_api::rpc::{Failure, FailureCode, Request};
+use tartan_api::verb::{Applied, ConditionRow, Status};
+use tartan_model::{Cidr, Pool};
+use tartan_objects::network::{ApiVersion, ClusterNetwork, FastPath, Kind, Metadata, Preset, Spec};
+use tartan_objects::object::{Object, ObjectKind};
+
+use crate::args::{Init, Join, SetupPlaces};
+use crate::client::agent::Agent;
+use crate::client::target::Shared;
+use crate::commands::managers;
+use crate::commands::mesh;
+use crate::input::prompt::Prompt;
+use crate::input::usage::Usage;
+use crate::output::waiting::waiting_for;
+use crate::output::{Output, json, print, print_text, say};
+use config::AgentConfig;
+use docker::DaemonConfig;
+use firewall::{Ports, Senders};
+use interrupt::Interrupts;
+
+/// How long an agent may take to start again and to reach its store.
+const RESTART: Duration = Duration::from_secs(15);
+const INTERRUPTED: &str = "interrupted";
+const LOOK: Duration = Duration::from_millis(20);
+/// The conditions that keep an agent from its store: causes before what follows from them.
+const CAUSES: [&str; 5] = ["StoreUnavailable", "NoPassword", "NameInUse", "JoinWaits", "NotSynced"];
+/// The store that is the machines themselves, and how a join names some of them.
+const GOSSIP: &str = "gossip";
+const MACHINES: &str = "gossip://";
+/// The last of the next steps, also after a join.
+const JOIN: &str = "tartan join";
+const FAST_PATH: &str = "the fast path is enabled. Cached packets bypass other programs' counters and rate limits. To stop \
+                         caching, set `fastPath: off` in the ClusterNetwork";
+
+/// What a setup did, and what is left to do.
+#[derive(Debug, Default, Serialize)]
+struct Done {
+    /// The ClusterNetworks that there are now.
+    networks: Vec<String>,
+    /// Whether this setup has made them.
+    #[serde(skip)]
+    are_networks_new: bool,
+    /// The files that were written.
+    written: Vec<PathBuf>,
+    /// What may hurt later, and what to do about it.
+    warnings: Vec<String>,
+    /// Effects on this machine that the user should know.
+    notes: Vec<String>,
+    /// The commands that may come next.
+    next: Vec<String>,
+}
+
+/// Sets up this machine.
+///
+/// # Errors
+/// When the agent does not answer, or a file cannot be written.
+pub(crate) fn init(shared: &Shared, args: &Init) -> Result<()> {
+    let agent = Agent::Socket(shared.socket()?);
+    let config = AgentConfig::find(shared, &args.places)?;
+    let mut done = Done::default();
+    let status: Status = agent.ask(&Request::Status)?;
+    let pools = pools(&args.pools, args.preset.unwrap_or(Preset::Flannel))?;
+    // Before anything is changed. The usual range is looked at where it is chosen.
+    if let Some(pools) = pools.as_deref().filter(|_| shared.lab.is_none()) {
+        ranges::check(pools)?;
+        ranges::confirm_routes(pools, Prompt::new(args.yes))?;
+    }
+    let is_weave = args.preset == Some(Preset::Weave);
+    let store = args.store.as_deref().or(is_weave.then_some(GOSSIP));
+    if store == Some(GOSSIP) && status.store.kind != GOSSIP {
+        let left = names(&agent).ok().filter(|names| !names.is_empty());
+        let warning = left.map(|names| mesh_join::replacement_warning(&names, &status.store.kind));
+        Prompt::new(args.yes).confirm(|| warning.clone())?;
+        done.warnings.extend(warning);
+    }
+    // A lab's nodes have theirs.
+    if is_weave && shared.lab.is_none() {
+        done.written.extend(config.make_password()?);
+    }
+    let accept = || existing_networks(&agent, args, store, shared.lab.is_none());
+    let known = match store {
+        Some(store) => use_store(&agent, &status, &config, &[("store", store)], &mut done, accept)?,
+        None => accept()?,
+    };
+    if known.is_empty() && shared.lab.is_none() {
+        done.warnings.extend(outside::warning(pools.as_deref()));
+    }
+    done.are_networks_new = known.is_empty();
+    done.networks = if known.is_empty() { make_network(&agent, args, pools)? } else { known };
+    // A machine without an uplink runs its pods all the same.
+    match agent.wait_for_all() {
+        Err(error) if is_unsettled(&error) => done.warnings.push(format!("{error:#}")),
+        answer => answer?,
+    }
+    finish(shared, &agent, &args.places, done)
+}
+
+fn is_unsettled(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<Failure>().is_some_and(|failure| failure.code == FailureCode::NotSettled)
+}
+
+/// Prints the command for the next machine, or joins this one.
+///
+/// # Errors
+/// When the store serves one machine only, the agent does not answer, or a file cannot be written.
+pub(crate) fn join(shared: &Shared, args: Join) -> Result<()> {
+    let config = AgentConfig::find(shared, &args.places)?;
+    let Some(store) = args.store else {
+        let line = match config.keys()?.store.as_deref() {
+            Some(GOSSIP) => {
+                let address = mesh_join::reachable_address(&Agent::Socket(shared.socket()?))?;
+                say(format_args!("{}", mesh_join::password_hint(&config.password_file()?)));
+                format!("tartan join {MACHINES}{address}")
+            }
+            _ => config.join_command()?,
+        };
+        return match shared.output {
+            Output::Json => print(&json(&serde_json::json!({ "command": line }))?),
+            _ => print(&(line + "\n")),
+        };
+    };
+    let agent = Agent::Socket(shared.socket()?);
+    let mut done = Done::default();
+    if let Some(machines) = mesh_join::machines(&store) {
+        mesh_join::require_password(&config.password_file()?)?;
+        join_mesh(&agent, &config, machines, args.leave_mine, &mut done)?;
+        return finish_join(shared, &agent, &args.places, done);
+    }
+    if args.leave_mine {
+        let usage = format!(
+            "--leave-mine applies only when joining a mesh: specify one of its machines, as in {MACHINES}HOST"
+        );
+        return Err(Usage(usage).into());
+    }
+    let authority = args.etcd_ca_text.map(|text| config.write_authority(&text)).transpose()?;
+    done.written.extend(authority.clone());
+    let authority = authority.map(|path| path.display().to_string());
+    let mut keys = vec![("store", store.as_str())];
+    keys.extend(args.etcd_user.as_deref().map(|user| ("etcd_user", user)));
+    keys.extend(authority.as_deref().map(|path| ("etcd_ca", path)));
+    let status: Status = agent.ask(&Request::Status)?;
+    use_store(&agent, &status, &config, &keys, &mut done, || Ok(()))?;
+    finish_join(shared, &agent, &args.places, done)
+}
+
+fn finish_join(shared: &Shared, agent: &Agent, places: &SetupPlaces, mut done: Done) -> Result<()> {
+    done.networks = names(agent)?;
+    if done.networks.is_empty() {
+        done.warnings
+            .push("the cluster has no network yet: create one with `tartan init` on any machine".into());
+    }
+    finish(shared, agent, places, done)
+}
+
+/// Joins the mesh of these machines, and waits until this one knows what it has to know.
+fn join_mesh(
+    agent: &Agent,
+    config: &AgentConfig,
+    machines: &str,
+    leave_mine: bool,
+    done: &mut Done,
+) -> Result<()> {
+    let status: Status = agent.ask(&Request::Status)?;
+    use_store(agent, &status, config, &[("store", GOSSIP), ("peers", machines)], done, || Ok(()))?;
+    let contacts: Vec<String> = machines.split(',').map(|machine| machine.trim().to_owned()).collect();
+    let joined = waiting_for(&format!("the mesh of {machines}"), || {
+        // An agent that had founded a mesh of its own is connected to that.
+        mesh::connect(agent, &contacts, leave_mine)?;
+        let until = Instant::now() + RESTART;
+        let is_behind =
+            |status: Status| status.conditions.iter().any(|condition| condition.code == "NotSynced");
+        while Instant::now() < until && agent.ask(&Request::Status).is_ok_and(is_behind) {
+            sleep(LOOK);
+        }
+        Ok(())
+    });
+    // A member stays in its mesh, and must not keep a mistyped address in place of its peers.
+    if joined.is_err() && status.store.kind == GOSSIP && done.written.iter().any(|path| path == config.path())
+    {
+        config.restore()?;
+        restart(agent, true)?;
+    }
+    joined
+}
+
+/// Writes keys into the agent's configuration, and has it start again if they are new. The agent returns to its previous store if
+/// the new one does not answer, or if `accept` refuses what is in it.
+fn use_store<T>(
+    agent: &Agent,
+    before: &Status,
+    config: &AgentConfig,
+    keys: &[(&str, &str)],
+    done: &mut Done,
+    accept: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    let interrupts = Interrupts::hold()?;
+    let Some(old) = config.set(keys)? else { return accept() };
+    if let Err(error) = agent.ask::<()>(&Request::Restart) {
+        // The agent goes on with what it has: so does its configuration.
+        old.put_back()?;
+        return Err(error);
+    }
+    let path = config.path();
+    let restored = format!("the agent uses its previous store again, and {} is unchanged", path.display());
+    let what = "the agent to reach its new store; Ctrl-C reverts the change";
+    let reached = waiting_for(what, || wait_for_store(agent, before, &interrupts));
+    let is_interrupted = reached.as_ref().is_err_and(|reason| reason == INTERRUPTED);
+    let outcome = match reached {
+        Ok(()) => accept().map_err(|error| error.context(restored)),
+        Err(reason) => {
+            let message = format!("{reason}; {restored}");
+            Err(Failure { code: FailureCode::Store, message }.into())
+        }
+    };
+    if outcome.is_ok() {
+        done.written.push(path.to_owned());
+        return outcome;
+    }
+    // A mistyped address must not take a node out of the cluster that it is in.
+    old.put_back()?;
+    let unchanged = || format!("{} is unchanged, but the agent must be restarted", path.display());
+    waiting_for("the agent to return to its previous store", || restart(agent, !is_interrupted))
+        .with_context(unchanged)?;
+    outcome
+}
+
+/// Restarts an agent that may still be starting, and optionally waits until it answers again. An agent opens its socket only after its first
+/// attempt to reach the store.
+fn restart(agent: &Agent, should_wait: bool) -> Result<()> {
+    let before: Status = retry(|| agent.ask(&Request::Status))?;
+    retry(|| agent.ask::<()>(&Request::Restart))?;
+    if !should_wait {
+        return Ok(());
+    }
+    let mut was_away = false;
+    retry(|| match agent.ask::<Status>(&Request::Status) {
+        Ok(status) if !was_away && status.since == before.since => bail!("the agent did not restart"),
+        answer => answer.map(drop).inspect_err(|_| was_away = true),
+    })
+}
+
+/// Repeats a request until it succeeds, for as long as a restart may take.
+fn retry<T>(mut request: impl FnMut() -> Result<T>) -> Result<T> {
+    let until = Instant::now() + RESTART;
+    loop {
+        match request() {
+            Err(_) if Instant::now() < until => sleep(LOOK),
+            answer => return answer,
+        }
+    }
+}
+
+/// Waits until the agent has started again and its store answers; else says why not.
+fn wait_for_store(agent: &Agent, before: &Status, interrupts: &Interrupts) -> Result<(), String> {
+    let (until, mut was_away) = (Instant::now() + RESTART, false);
+    loop {
+        let reason = match agent.ask::<Status>(&Request::Status) {
+            Ok(status) if !was_away && status.since == before.since => "the agent did not restart".to_owned(),
+            Ok(status) if status.store.connected => return Ok(()),
+            Ok(status) => cause(&status.conditions),
+            Err(error) => {
+                was_away = true;
+                format!("{error:#}")
+            }
+        };
+        if interrupts.has_come() {
+            return Err(INTERRUPTED.into());
+        }
+        if Instant::now() >= until {
+            return Err(reason);
+        }
+        sleep(LOOK);
+    }
+}
+
+/// Why an agent does not reach its store.
+fn cause(conditions: &[ConditionRow]) -> String {
+    let of = |code: &str| conditions.iter().find(|condition| condition.code == code);
+    let cause = CAUSES.into_iter().find_map(of).or(conditions.first());
+    cause.map_or_else(|| "the store does not answer".into(), |condition| condition.message.clone())
+}
+
+/// The ports by which the nodes of the first network reach each other.
+fn ports_to_open(agent: &Agent, is_mesh: bool) -> Result<Ports> {
+    let network = cluster_networks(agent)?.iter().find_map(|network| network.resolve().ok());
+    Ok(Ports::of_nodes(network.as_ref(), is_mesh))
+}
+
+fn cluster_networks(agent: &Agent) -> Result<Vec<ClusterNetwork>> {
+    let objects: Vec<Object> = agent.ask(&Request::Get { kind: ObjectKind::ClusterNetwork, name: None })?;
+    let network = |object| match object {
+        Object::ClusterNetwork(network) => Some(network),
+        _ => None,
+    };
+    Ok(objects.into_iter().filter_map(network).collect())
+}
+
+fn names(agent: &Agent) -> Result<Vec<String>> {
+    Ok(cluster_networks(agent)?.iter().map(|network| network.metadata.name.to_string()).collect())
+}
+
+/// The names of the networks that exist. Refuses flags for a new network if there is one, and the usual range if this machine uses
+/// it. `is_here` tells that the agent's network is that of this process.
+fn existing_networks(agent: &Agent, args: &Init, store: Option<&str>, is_here: bool) -> Result<Vec<String>> {
+    let known = names(agent)?;
+    if known.is_empty() {
+        if is_here && args.pools.is_empty() {
+            let range = usual_range(args.preset.unwrap_or(Preset::Flannel));
+            let pools = [Pool::new(range.parse()?, None)?];
+            ranges::check(&pools)?;
+            ranges::confirm_routes(&pools, Prompt::new(args.yes))?;
+        }
+    } else if !cluster_networks(agent)?.iter().any(|network| matches_flags(network, args)) {
+        let change =
+            "change it: tartan get clusternetwork -o yaml >network.yaml, then tartan apply -f network.yaml";
+        // The agent has not moved there, unless it used that store before.
+        let first = store.map(|store| format!("use it as it is (tartan init --store {store}), then "));
+        let (known, first) = (known.join(", "), first.unwrap_or_default());
+        return Err(Usage(format!("a network already exists ({known}); {first}{change}")).into());
+    }
+    Ok(known)
+}
+
+/// Returns true if a network has the settings that the flags ask for, so that `init` can be repeated.
+fn matches_flags(network: &ClusterNetwork, args: &Init) -> bool {
+    let has_pools = || network.resolve().is_ok_and(|network| network.ranges().eq(args.pools.iter().copied()));
+    args.preset.is_none_or(|preset| network.spec.preset == Some(preset))
+        && args.fast_path.is_none_or(|mode| network.spec.fast_path.unwrap_or_default() == mode)
+        && (args.pools.is_empty() || has_pools())
+}
+
+/// Makes the network `default`.
+fn make_network(agent: &Agent, args: &Init, pools: Option<Vec<Pool>>) -> Result<Vec<String>> {
+    let object = Object::ClusterNetwork(ClusterNetwork {
+        api_version: ApiVersion::V1alpha1,
+        kind: Kind::ClusterNetwork,
+        metadata: Metadata { name: "default".parse()? },
+        spec: Spec {
+            preset: Some(args.preset.unwrap_or(Preset::Flannel)),
+            pools,
+            fast_path: args.fast_path,
+            ..Spec::default()
+        },
+    });
+    let applied: Vec<Applied> = agent.ask(&Request::Apply { objects: vec![object] })?;
+    Ok(applied.into_iter().map(|applied| applied.name).collect())
+}
+
+/// The range of a network for which none is chosen.
+fn usual_range(preset: Preset) -> &'static str {
+    match preset {
+        Preset::Flannel | Preset::Canal | Preset::Calico => "10.244.0.0/16",
+        Preset::Weave => "10.32.0.0/12",
+    }
+}
+
+fn pools(ranges: &[Cidr], preset: Preset) -> Result<Option<Vec<Pool>>> {
+    let pools: Vec<Pool> = ranges
+        .iter()
+        .map(|range| {
+            // A range may be smaller than the preset's blocks.
+            let size = preset.block_size(range.family()).filter(|size| *size >= range.length());
+            Pool::new(*range, size).map_err(|error| Usage(format!("--pool {range}: {error}")))
+        })
+        .collect::<Result<_, _>>()?;
+    Ok((!pools.is_empty()).then_some(pools))
+}
+
+/// Tells the container runtimes of the network, and people what comes next.
+fn finish(shared: &Shared, agent: &Agent, places: &SetupPlaces, mut done: Done) -> Result<()> {
+    let runtime = runtime::Runtime::find(shared, places)?;
+    let (network, socket) = (done.networks.first().cloned(), shared.socket()?);
+    if let Some(network) = &network {
+        done.written.extend(runtime.describe(network, &socket)?);
+        done.warnings.extend(runtime.others());
+    }
+    let status: Status = agent.ask(&Request::Status)?;
+    done.warnings.extend(status.reasons.into_iter().chain(status.warnings));
+    if cluster_networks(agent)?.iter().any(|network| network.spec.fast_path == Some(FastPath::Auto)) {
+        done.notes.push(FAST_PATH.into());
+    }
+    if shared.lab.is_none() {
+        let machine = Path::new("/");
+        done.warnings.extend(managers::warnings(machine));
+        // A single machine gets no packets of others.
+        if status.store.kind != "sqlite" {
+            let ports = ports_to_open(agent, status.store.kind == GOSSIP)?;
+            done.warnings.extend(firewall::warnings(machine, &ports));
+        }
+        if let Some(network) = &network {
+            tell_engines(machine, network, &socket, &status.name_servers, &mut done)?;
+        }
+    }
+    if done.next.is_empty() {
+        done.next.push("podman run --network tartan --rm busybox ip address".into());
+    }
+    done.next.push("tartan status".into());
+    if status.store.kind != "sqlite" {
+        done.next.push(JOIN.into());
+    }
+    match shared.output {
+        Output::Json => print(&json(&done)?),
+        _ => print_text(&text(&done)),
+    }
+}
+
+/// What was done, its warnings and the commands that may come next.
+fn text(done: &Done) -> String {
+    let written = done.written.iter().map(|path| format!("wrote {}\n", path.display()));
+    let state = if done.are_networks_new { "was created" } else { "exists" };
+    let networks = done.networks.iter().map(|name| format!("network {name} {state}\n"));
+    let notes = done.notes.iter().map(|note| format!("note: {note}\n"));
+    let warnings = done.warnings.iter().map(|warning| format!("warning: {warning}\n"));
+    let remark =
+        |command: &str| if command == JOIN { "    # prints the command for the next machine" } else { "" };
+    let next = done.next.iter().map(|command| format!("  {command}{}\n", remark(command)));
+    written.chain(networks).chain(notes).chain(warnings).chain(["next:\n".into()]).chain(next).collect()
+}
+
+/// Tells podman and Docker of the network and of the node's name servers, if this machine has them. Docker's network is the agent's
+/// to make.
+fn tell_engines(
+    root: &Path,
+    network: &str,
+    socket: &Path,
+    name_servers: &[IpAddr],
+    done: &mut Done,
+) -> Result<()> {
+    let [docker, podman] = ["dockerd", "podman"].map(|name| runtime::program(root, name).is_some());
+    if docker {
+        done.next.push("docker run --network tartan --rm busybox ip address".into());
+    }
+    if podman {
+        done.written.extend(podman::describe(root, network, socket)?);
+        done.warnings.extend(podman::warning(root));
+        done.next.push("podman run --network tartan --rm busybox ip address".into());
+    }
+    // Docker has no networks of IPv6 alone.
+    let of_docker = name_servers.iter().find(|server| docker && server.is_ipv4());
+    if of_docker.is_none() && (!podman || name_servers.is_empty()) {
+        return Ok(());
+    }
+    let numbers = vec![("udp", 53), ("tcp", 53)];
+    let ports = Ports { senders: Senders::Containers, what: "DNS", numbers, has_esp: false };
+    let closed = firewall::warnings(root, &ports);
+    if let Some(server) = of_docker
+        && let Err(error) = name_server_of_docker(root, socket, *server, !closed.is_empty(), done)
+    {
+        done.warnings.push(format!("cannot configure Docker to use the DNS server {server}: {error:#}"));
+    }
+    done.warnings.extend(closed);
+    Ok(())
+}
+
+/// Has Docker's containers ask the node's name server. Where a firewall may keep them from it, they would lose all names.
+fn name_server_of_docker(
+    root: &Path,
+    socket: &Path,
+    server: IpAddr,
+    is_closed: bool,
+    done: &mut Done,
+) -> Result<()> {
+    let mut config = DaemonConfig::read(root)?;
+    if config.names(server) {
+        return Ok(());
+    }
+    config.add(server);
+    let (path, dns) = (config.path().display().to_string(), config.dns());
+    let names = "then containers can resolve the names of containers on other machines";
+    if docker::has_flag(root) {
+        done.warnings.push(format!("Docker's name servers are set by --dns: put {server} first; {names}"));
+    } else if is_closed {
+        done.warnings.push(format!("open port 53 for containers, then put {dns} into {path}; {names}"));
+    } else {
+        config.write()?;
+        done.written.push(config.path().to_owned());
+        // The marker only makes `tartan status` repeat the warning below.
+        let _ = std::fs::write(socket.with_file_name(RESTART_MARKER), "");
+        done.warnings
+            .push(format!("restart Docker, so that it reads {path}: systemctl restart docker; {names}"));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn a_join_that_fails_names_the_cause_and_not_what_follows_from_it() {
+        let condition =
+            |code: &str| ConditionRow { code: code.into(), message: format!("of {code}"), count: 1 };
+        let all = ["NotSynced", "NoNetwork", "NoPassword"].map(condition);
+        assert_eq!(cause(&all), "of NoPassword");
+        assert_eq!(cause(&all[..2]), "of NotSynced");
+        assert_eq!(cause(&all[1..2]), "of NoNetwork");
+    }
+
+    #[test]
+    fn a_firewall_that_keeps_containers_from_names_is_told_of_without_ipv4_too() {
+        let root = tempfile::tempdir().unwrap();
+        for (file, text) in [("usr/bin/podman", ""), ("etc/ufw/ufw.conf", "ENABLED=yes\n")] {
+            let path = root.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+        let warnings = |servers: &[&str]| {
+            let servers: Vec<IpAddr> = servers.iter().map(|server| server.parse().unwrap()).collect();
+            let mut done = Done::default();
+            tell_engines(root.path(), "default", Path::new("/s"), &servers, &mut done).unwrap();
+            done.warnings.concat()
+        };
+        for servers in [["169.254.1.53"], ["fd74::53"]] {
+            assert!(warnings(&servers).ends_with(": ufw allow 53/udp && ufw allow 53/tcp"), "{servers:?}");
+        }
+        assert_eq!(warnings(&[]), "");
+    }
+}

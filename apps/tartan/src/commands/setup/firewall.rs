@@ -1,0 +1,159 @@
+//! Firewalls that keep packets of other nodes or of containers out, and the commands that let them in.
+
+use std::fs;
+use std::path::Path;
+
+use tartan_kernel::dropping_input_chains;
+use tartan_model::Encryption;
+use tartan_objects::network::{Network, Vxlan};
+
+use super::mesh_join::MESH_PORT;
+
+/// The port of the sleeve and of handshakes unless the configuration names another.
+const SLEEVE_PORT: u16 = 8473;
+
+/// Ports of this node that packets come to.
+pub(crate) struct Ports {
+    /// Who sends them.
+    pub(super) senders: Senders,
+    /// What is spoken there.
+    pub(super) what: &'static str,
+    /// Their numbers, each behind its protocol: `udp` or `tcp`.
+    pub(crate) numbers: Vec<(&'static str, u16)>,
+    /// Whether packets of IPsec come, too, which have a protocol of their own and no port.
+    pub(crate) has_esp: bool,
+}
+
+/// Who sends packets to this node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Senders {
+    /// Other nodes, which also probe it.
+    Nodes,
+    /// Its containers.
+    Containers,
+}
+
+impl Ports {
+    /// Those by which nodes reach each other in a network; without one, those of the usual network.
+    pub(crate) fn of_nodes(network: Option<&Network>, is_mesh: bool) -> Ports {
+        let mut numbers: Vec<(&'static str, u16)> = Vec::new();
+        let bgp = network.and_then(|network| network.bgp.as_ref());
+        if let Some(bgp) = bgp {
+            numbers.push(("tcp", 179));
+            let has_bfd = bgp.bfd || bgp.peers.iter().any(|router| router.bfd);
+            numbers.extend(has_bfd.then_some(("udp", 3784)));
+        }
+        let by_vxlan = network.is_some_and(|network| network.paths.contains(&tartan_model::Path::Vxlan));
+        if bgp.is_none() || by_vxlan {
+            let vxlan = network.map_or_else(Vxlan::default, |network| network.vxlan);
+            numbers.push(("udp", vxlan.port.get()));
+        }
+        let by_agents =
+            network.is_some_and(|network| network.paths.iter().any(|path| path.properties().is_userspace));
+        let is_encrypted = network.is_some_and(|network| network.encryption != Encryption::Off);
+        // Nodes agree on keys there, and packets take the sleeve where IPsec does not pass.
+        if is_mesh || is_encrypted || by_agents {
+            numbers.push(("udp", SLEEVE_PORT));
+        }
+        if is_mesh {
+            numbers.extend([("udp", MESH_PORT), ("tcp", MESH_PORT)]);
+        }
+        let what = match bgp {
+            _ if is_mesh => "mesh traffic",
+            Some(_) if by_vxlan => "BGP, VXLAN",
+            Some(_) => "BGP",
+            None => "VXLAN",
+        };
+        Ports { senders: Senders::Nodes, what, numbers, has_esp: is_encrypted && by_vxlan }
+    }
+}
+
+/// Returns a warning for each firewall of this machine that drops packets to these ports unless a rule accepts them.
+pub(super) fn warnings(root: &Path, Ports { senders, what, numbers, has_esp }: &Ports) -> Vec<String> {
+    let reads = |path: &str, word: &str| {
+        fs::read_to_string(root.join(path)).is_ok_and(|text| text.lines().any(|line| line.trim() == word))
+    };
+    let open = |name: &str, commands: &str| match senders {
+        Senders::Nodes => {
+            format!("{name} may drop packets from other nodes; allow {what} and probes: {commands}")
+        }
+        Senders::Containers => format!("{name} may drop packets from containers; allow {what}: {commands}"),
+    };
+    if reads("etc/ufw/ufw.conf", "ENABLED=yes") {
+        // Its own rules let echo requests in.
+        let ports = numbers.iter().map(|(protocol, number)| format!("ufw allow {number}/{protocol}"));
+        let esp = has_esp.then(|| "ufw allow proto esp from any to any".to_owned());
+        return vec![open("ufw", &ports.chain(esp).collect::<Vec<_>>().join(" && "))];
+    }
+    if root.join("run/firewalld").exists() || root.join("run/firewalld.pid").exists() {
+        let ports = numbers.iter().map(|(protocol, number)| format!(" --add-port={number}/{protocol}"));
+        let esp = has_esp.then(|| " --add-protocol=esp".to_owned());
+        let ports: String = ports.chain(esp).collect();
+        return vec![open("firewalld", &format!("firewall-cmd --permanent{ports} && firewall-cmd --reload"))];
+    }
+    let chains = dropping_input_chains().unwrap_or_default().into_iter();
+    let commands = |chain: &str| {
+        // `icmp` matches packets of IPv4 only, also in tables for both families.
+        let echo = [("ip6 ", "icmp"), ("ip ", "icmpv6")]
+            .into_iter()
+            .filter(|(other, _)| *senders == Senders::Nodes && !chain.starts_with(other));
+        let echo = echo.map(|(_, icmp)| format!("{icmp} type echo-request"));
+        let ports = numbers.iter().map(|(protocol, number)| format!("{protocol} dport {number}"));
+        let ports = ports.chain(has_esp.then(|| "meta l4proto esp".to_owned()));
+        let rules = ports.chain(echo).map(|packets| format!("nft insert rule {chain} {packets} accept; "));
+        format!("{}and add them to the file that your rules are loaded from", rules.collect::<String>())
+    };
+    chains.map(|chain| open(&format!("the nftables chain {chain}"), &commands(&chain))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use tartan_objects::network::ClusterNetwork;
+
+    use super::*;
+
+    /// The ports of a network with this specification.
+    fn of_nodes(spec: &str, is_mesh: bool) -> Ports {
+        let kind = r#""apiVersion": "tartan.dev/v1alpha1", "kind": "ClusterNetwork""#;
+        let text = format!(r#"{{{kind}, "metadata": {{"name": "a"}}, "spec": {spec}}}"#);
+        let network: ClusterNetwork = serde_json::from_str(&text).unwrap();
+        Ports::of_nodes(Some(&network.resolve().unwrap()), is_mesh)
+    }
+
+    #[test]
+    fn encrypted_networks_need_ipsec_and_the_port_of_handshakes() {
+        let plain = of_nodes(r#"{"preset": "canal"}"#, false);
+        assert!(plain.numbers == [("udp", 8472)] && !plain.has_esp);
+        let with_sleeve = of_nodes(r#"{"paths": ["vxlan", "sleeve"]}"#, false);
+        assert!(with_sleeve.numbers == [("udp", 8472), ("udp", 8473)] && !with_sleeve.has_esp);
+        let mesh = of_nodes(r#"{"preset": "weave"}"#, true);
+        assert_eq!(mesh.numbers, [("udp", 8472), ("udp", 8473), ("udp", 8474), ("tcp", 8474)]);
+        assert!(mesh.has_esp);
+
+        let encrypted = of_nodes(r#"{"encryption": "required", "vxlan": {"port": 4789}}"#, false);
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir_all(root.path().join("run/firewalld")).unwrap();
+        let commands = " --add-port=4789/udp --add-port=8473/udp --add-protocol=esp && firewall-cmd --reload";
+        assert!(warnings(root.path(), &encrypted)[0].ends_with(commands));
+        fs::create_dir_all(root.path().join("etc/ufw")).unwrap();
+        fs::write(root.path().join("etc/ufw/ufw.conf"), "ENABLED=yes\n").unwrap();
+        let commands = ": ufw allow 4789/udp && ufw allow 8473/udp && ufw allow proto esp from any to any";
+        assert!(warnings(root.path(), &encrypted)[0].ends_with(commands));
+    }
+
+    #[test]
+    fn active_firewalls_are_named_with_their_commands() {
+        let root = tempfile::tempdir().unwrap();
+        let folder = root.path().join("etc/ufw");
+        fs::create_dir_all(&folder).unwrap();
+        fs::write(folder.join("ufw.conf"), "# x\nENABLED=yes\n").unwrap();
+        let vxlan = Ports::of_nodes(None, false);
+        let bgp = of_nodes(r#"{"preset": "calico"}"#, false);
+        assert!(warnings(root.path(), &vxlan)[0].ends_with(": ufw allow 8472/udp"));
+        assert!(warnings(root.path(), &bgp)[0].ends_with(": ufw allow 179/tcp && ufw allow 3784/udp"));
+        fs::write(folder.join("ufw.conf"), "ENABLED=no\n").unwrap();
+        fs::create_dir_all(root.path().join("run/firewalld")).unwrap();
+        assert!(warnings(root.path(), &vxlan)[0].contains("--permanent --add-port=8472/udp && "));
+        assert!(warnings(root.path(), &bgp)[0].contains(" --add-port=179/tcp --add-port=3784/udp && "));
+    }
+}

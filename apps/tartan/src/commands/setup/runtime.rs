@@ -1,0 +1,59 @@
+//! The container runtime's network configuration.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use tartan_api::conflist::{self, FILE};
+
+use crate::args::SetupPlaces;
+use crate::client::target::Shared;
+
+const USUAL: &str = "/etc/cni/net.d";
+/// Where programs of runtimes are.
+const PROGRAMS: [&str; 4] = ["usr/bin", "usr/sbin", "usr/local/bin", "usr/local/sbin"];
+
+/// The path of a runtime's program, if this machine has it.
+pub(super) fn program(root: &Path, name: &str) -> Option<PathBuf> {
+    PROGRAMS.iter().map(|folder| root.join(folder).join(name)).find(|path| path.exists())
+}
+
+/// The runtime's folder of network configurations.
+pub(super) struct Runtime {
+    folder: PathBuf,
+}
+
+impl Runtime {
+    pub(super) fn find(shared: &Shared, places: &SetupPlaces) -> Result<Runtime> {
+        let folder = places.cni_config.clone().or(shared.lab_file("cni/net.d")?);
+        Ok(Runtime { folder: folder.unwrap_or_else(|| USUAL.into()) })
+    }
+
+    /// Writes the configuration that has the runtime call Tartan. Returns its path, or None if there is one already.
+    pub(super) fn describe(&self, network: &str, socket: &Path) -> Result<Option<PathBuf>> {
+        let path = self.folder.join(FILE);
+        if path.exists() {
+            return Ok(None);
+        }
+        fs::create_dir_all(&self.folder)
+            .and_then(|()| fs::write(&path, conflist::text(network, socket)))
+            .with_context(|| format!("cannot write {}", path.display()))?;
+        Ok(Some(path))
+    }
+
+    /// Warns of configurations that Kubernetes' runtimes would take instead: those whose names come first.
+    pub(super) fn others(&self) -> Vec<String> {
+        let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
+        let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
+        let is_first = |name: &String| conflist::is_config(name) && name.as_str() < FILE;
+        let mut first: Vec<String> = names.filter(is_first).collect();
+        first.sort();
+        let folder = self.folder.display();
+        first
+            .into_iter()
+            .map(|name| {
+                format!("Kubernetes runtimes use {folder}/{name}, not {FILE}: to use Tartan, move {name} out of that directory")
+            })
+            .collect()
+    }
+}

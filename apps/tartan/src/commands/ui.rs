@@ -1,0 +1,66 @@
+//! `tartan ui`: serves a read-only page about the cluster's traffic and nodes. The page's sources are in `apps/tartan/ui`.
+
+mod data;
+mod explanation;
+mod site;
+
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow};
+use tartan_http::{HttpError, Limits, Listen, serve_within};
+
+use crate::args::UiArgs;
+use crate::client::fleet::Fleet;
+use crate::client::target::Shared;
+use crate::input::usage::Usage;
+use crate::output::{print, say};
+use data::Data;
+use site::Site;
+
+/// How long a node may take to answer before the page shows it as missing.
+const NODE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A request takes the longest in a large cluster, in which kubectl runs once for each node.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Serves the page until the process is interrupted.
+pub(crate) fn run(shared: &Shared, args: &UiArgs) -> Result<()> {
+    let fleet = Fleet::new(shared, NODE_TIMEOUT)?;
+    fleet.check()?;
+    let has_display = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some());
+    // Browsers refuse to run as root.
+    let may_open = !args.no_open && has_display && !nix::unistd::geteuid().is_root();
+    let (token, ticket) = (secret()?, may_open.then(secret).transpose()?);
+    let site = Arc::new(Site::new(token.clone(), ticket.clone(), Data::new(fleet)));
+    let limits = Limits { time: REQUEST_TIMEOUT, connections: 64, ..Limits::default() };
+    let serving =
+        serve_within(&Listen::Loopback(args.listen), site, limits).map_err(|error| match error {
+            HttpError::Bind { source, .. } => {
+                Usage(format!("cannot listen on {}: {source}; choose another port", args.listen)).into()
+            }
+            other => anyhow!(other),
+        })?;
+    let origin = format!("http://{}", serving.address().unwrap_or(args.listen));
+    print(&format!("{origin}/?token={token}\n"))?;
+    say(format_args!("serving the page; press Ctrl-C to stop"));
+    if !args.no_open && !ticket.is_some_and(|ticket| open_browser(&format!("{origin}/open/{ticket}"))) {
+        say(format_args!("open the URL in a browser on this machine, or forward its port with ssh -L"));
+    }
+    loop {
+        std::thread::park();
+    }
+}
+
+fn secret() -> Result<String> {
+    let mut random = [0_u8; 16];
+    getrandom::fill(&mut random).context("cannot create a token")?;
+    Ok(format!("{:032x}", u128::from_ne_bytes(random)))
+}
+
+/// Returns false if no browser could be opened.
+fn open_browser(url: &str) -> bool {
+    let mut command = Command::new("xdg-open");
+    command.arg(url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    command.status().is_ok_and(|status| status.success())
+}

@@ -1,0 +1,69 @@
+//! Explains an edge of the page's map with today's policies, and finds the smallest policies that would allow a denied one.
+
+use anyhow::{Context, Result};
+use serde::Serialize;
+use tartan_api::explain::{Explain, Explanation, Party, Side, Verdict};
+use tartan_flows::Edge;
+use tartan_flows::suggest::{Policy, Suggester};
+use tartan_model::ProtocolNumber;
+
+use crate::commands::flows::{ClusterLog, CurrentPods};
+use crate::commands::policy::suggest::objects_of;
+
+#[derive(Serialize)]
+pub(super) struct EdgeExplanation {
+    explanation: Explanation,
+    /// The YAML of the policies that would allow the connection. `None` if it is allowed, or if no NetworkPolicy can allow it.
+    policy: Option<String>,
+    warnings: Vec<String>,
+}
+
+impl EdgeExplanation {
+    pub(super) fn new(log: &ClusterLog, edge: &Edge) -> Result<EdgeExplanation> {
+        let pods = CurrentPods::read(log)?;
+        let key = pods
+            .connection(edge)
+            .context("today's policies cannot be evaluated, because the pods no longer exist")?;
+        let protocol = ProtocolNumber(key.protocol);
+        let explanation = log.agent().explain(&Explain {
+            source: Party::Address(key.client),
+            destination: Party::Address(key.server.ip()),
+            port: if protocol.has_ports() { key.server.port() } else { 0 },
+            protocol,
+            family: None,
+            source_port: None,
+            icmp: (!protocol.has_ports()).then(|| key.server.port().to_be_bytes().into()),
+            http: None,
+        })?;
+        let mut suggester = Suggester::new(&pods.cluster);
+        let side = explanation.direction.filter(|_| explanation.verdict == Verdict::Deny);
+        let policies =
+            side.map(|side| allowing(log, &pods, &mut suggester, edge, side)).transpose()?.flatten();
+        let policy =
+            policies.map(|policies| policies.iter().map(Policy::to_yaml).collect::<Vec<_>>().join("---\n"));
+        Ok(EdgeExplanation { explanation, policy, warnings: suggester.warnings().into_iter().collect() })
+    }
+}
+
+/// Adds a policy at the end that denies the connection, and then at the other if that denies it too. Returns `None` if the
+/// connection stays denied.
+fn allowing(
+    log: &ClusterLog,
+    pods: &CurrentPods,
+    suggester: &mut Suggester<'_>,
+    edge: &Edge,
+    first: Side,
+) -> Result<Option<Vec<Policy>>> {
+    let mut policies = Vec::new();
+    // Egress is evaluated first.
+    for side in [Side::Egress, Side::Ingress].into_iter().skip_while(|side| *side != first) {
+        let Some(policy) = suggester.allow(edge, side) else { break };
+        policies.push(policy);
+        match pods.evaluate(log.agent(), objects_of(&policies)?, &[edge])?.0.pop().flatten() {
+            Some(decision) if decision.verdict == Verdict::Allow => return Ok(Some(policies)),
+            Some(decision) if decision.rule.as_ref().is_some_and(|rule| rule.direction != side) => {}
+            _ => break,
+        }
+    }
+    Ok(None)
+}

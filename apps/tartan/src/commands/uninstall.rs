@@ -1,0 +1,216 @@
+//! `tartan uninstall`: takes everything of ours off this node, whatever is left of it.
+//!
+//! It looks first and says what it will do; then it does that, and says what it did and what it could not. It works when
+//! the agent is dead, the store is gone or half is missing, and finds nothing to do the second time.
+
+mod agent;
+mod docker;
+mod files;
+mod forwarding;
+mod interrupt;
+mod places;
+mod store;
+
+use std::io::{self, BufRead, IsTerminal, Write};
+use std::process::ExitCode;
+
+use anyhow::{Context, Result};
+use tartan_api::rpc::{Failure, FailureCode};
+use tartan_api::verb::{Setting, UninstallPlan, Uninstalled};
+use tartan_kernel::{Leftovers, sysctl};
+
+use crate::args::Uninstall;
+use crate::client::target::Shared;
+use crate::input::usage::Usage;
+use crate::output::table;
+use crate::output::{Output, json, print, print_text, say, say_part};
+use agent::Agent;
+use files::Files;
+use forwarding::Forwarding;
+use interrupt::explain_interrupts;
+use places::Places;
+
+/// How often the kernel is looked at and cleared: what somebody adds meanwhile is found by the second look.
+const ROUNDS: usize = 3;
+
+/// Does it, or only says what it would do.
+///
+/// # Errors
+/// With what is wrong, where, and what to do.
+pub(crate) fn run(shared: &Shared, args: &Uninstall) -> Result<ExitCode> {
+    let places = Places::find(shared, args)?;
+    places.enter()?;
+    let (agent, lock) = Agent::look(&places)?;
+    if args.package && Agent::is_of_others(&places) {
+        files::keep_plugin(&places)?;
+        say(format_args!(
+            "the agent on this node does not belong to this package: it runs in a container, or outside this \
+             chroot. The agent, its files and the pod network are kept"
+        ));
+        return Ok(ExitCode::SUCCESS);
+    }
+    let plan = plan(&places, &agent)?;
+    if args.dry_run {
+        match shared.output {
+            Output::Json => print(&json(&plan)?)?,
+            _ => print_text(&table::uninstall_plan(&plan))?,
+        }
+        return Ok(ExitCode::SUCCESS);
+    }
+    if plan.is_empty() {
+        return told(shared, &Uninstalled::default());
+    }
+    // The answer goes to standard output, and may be JSON.
+    say_part(format_args!("{}", table::uninstall_plan(&plan)));
+    if !args.yes && !confirmed()? {
+        return Err(Usage("not confirmed, so nothing was changed; answer yes, or add --yes".into()).into());
+    }
+    let mut outcome = Uninstalled::default();
+    agent.must_answer(&places)?;
+    explain_interrupts()?;
+    agent.stop_making_networks(&places);
+    docker::remove_networks(&places, &mut outcome);
+    // First, because it may refuse, and then nothing is changed: it takes no more pods while it leaves, and nobody does
+    // once it is gone.
+    let lock = match agent.end(&places, lock, &mut outcome) {
+        Ok(lock) => lock,
+        Err(error) => {
+            if outcome != Uninstalled::default() {
+                outcome.failed.push(format!("the agent: {error:#}"));
+                told(shared, &outcome)?;
+            }
+            return Err(error);
+        }
+    };
+    // So that no runtime goes on calling the plugin for nothing, and a plugin that still runs leaves no DEL behind.
+    files::remove_all(&Files::find(&places).of_runtime(&places), &mut outcome);
+    docker::remove_name_server(&places, &mut outcome);
+    carry_out(&places, &mut outcome);
+    drop(lock);
+    told(shared, &outcome)
+}
+
+fn told(shared: &Shared, outcome: &Uninstalled) -> Result<ExitCode> {
+    match shared.output {
+        Output::Json => print(&json(outcome)?)?,
+        _ => print_text(&table::uninstalled(outcome))?,
+    }
+    Ok(if outcome.failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn plan(places: &Places, agent: &Agent) -> Result<UninstallPlan> {
+    let mut kernel = Leftovers::open(places.pins.clone())
+        .context("cannot read the kernel's state; run tartan uninstall as root")?;
+    let found = kernel.find().context("cannot read the kernel's state")?;
+    let files = Files::find(places);
+    let (settings, notes) = settings(places);
+    let mut kept = files.kept;
+    kept.extend(notes);
+    Ok(UninstallPlan {
+        agent: agent.state(),
+        pods: agent.pods(),
+        store: store::plan(places),
+        kernel: found.iter().map(ToString::to_string).collect(),
+        settings,
+        files: files.ours.iter().map(|path| path.display().to_string()).chain(docker::find(places)).collect(),
+        kept,
+    })
+}
+
+/// The settings that are to be put back, and notes about those that stay.
+fn settings(places: &Places) -> (Vec<Setting>, Vec<String>) {
+    let file = places.saved_settings();
+    match sysctl::saved(&places.settings, &file) {
+        Ok(mut saved) => {
+            let notes = Forwarding::find(places).keep(&mut saved);
+            let differs = |saved: &sysctl::Saved| saved.now.as_ref().is_some_and(|now| *now != saved.old);
+            let changed = saved.into_iter().filter(differs);
+            let setting = |saved: sysctl::Saved| Setting {
+                key: saved.key,
+                now: saved.now.unwrap_or_default(),
+                then: saved.old,
+            };
+            (changed.map(setting).collect(), notes)
+        }
+        Err(error) => {
+            let file = file.display();
+            (Vec::new(), vec![format!("{file}: cannot be read ({error}); settings are not restored")])
+        }
+    }
+}
+
+/// In this order: others do not send here any more, then the kernel, its settings, and at last the files, which tell the
+/// next try what there is to do.
+fn carry_out(places: &Places, outcome: &mut Uninstalled) {
+    store::leave(places, outcome);
+    clear_kernel(places, outcome);
+    put_back(places, outcome);
+    let complete = outcome.failed.is_empty();
+    let mut files = Files::find(places);
+    if !complete {
+        // Old values and the id are wanted by whoever tries again.
+        files.keep_memory(places);
+    }
+    outcome.kept.extend(files.kept.iter().cloned());
+    files::remove_all(&files.ours, outcome);
+    files::remove_folders(places, outcome);
+}
+
+fn clear_kernel(places: &Places, outcome: &mut Uninstalled) {
+    let mut kernel = match Leftovers::open(places.pins.clone()) {
+        Ok(kernel) => kernel,
+        Err(error) => return outcome.failed.push(format!("the kernel: {error}")),
+    };
+    for round in 1..=ROUNDS {
+        let found = match kernel.find() {
+            Ok(found) => found,
+            Err(error) => return outcome.failed.push(format!("the kernel: {error}")),
+        };
+        let answers = kernel.remove(&found);
+        for (remain, answer) in found.iter().zip(answers) {
+            match answer {
+                Ok(()) => outcome.removed.push(remain.to_string()),
+                Err(refused) if round == ROUNDS => outcome.failed.push(format!("{remain}: {}", refused.text)),
+                Err(_) => {}
+            }
+        }
+        if found.is_empty() {
+            return;
+        }
+    }
+}
+
+fn put_back(places: &Places, outcome: &mut Uninstalled) {
+    let mut saved = match sysctl::saved(&places.settings, &places.saved_settings()) {
+        Ok(saved) => saved,
+        Err(error) => {
+            let file = places.saved_settings();
+            return outcome.failed.push(format!("{}: {error}; settings are not restored", file.display()));
+        }
+    };
+    outcome.kept.extend(Forwarding::find(places).keep(&mut saved));
+    for saved in saved {
+        match sysctl::restore(&places.settings, &saved) {
+            Ok(None) => {}
+            Ok(Some(now)) => outcome.restored.push(Setting { key: saved.key, now, then: saved.old }),
+            Err(error) => outcome.failed.push(format!("setting {}: {error}", saved.key)),
+        }
+    }
+}
+
+/// Asks a person; without one the answer is no.
+pub(crate) fn confirmed() -> Result<bool> {
+    if !io::stdin().is_terminal() {
+        return Ok(false);
+    }
+    say_part(format_args!("Continue? Type yes: "));
+    io::stderr().flush().context("cannot prompt for confirmation")?;
+    let mut answer = String::new();
+    io::stdin().lock().read_line(&mut answer).context("cannot read the answer")?;
+    Ok(answer.trim() == "yes")
+}
+
+/// An agent is in the way.
+fn in_the_way(message: String) -> Failure {
+    Failure { code: FailureCode::TryAgain, message }
+}

@@ -1,0 +1,102 @@
+//! What Docker has of Tartan: its networks, and the node's name server in Docker's configuration.
+
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::Value;
+use tartan_api::container::NAME_SERVERS;
+use tartan_api::verb::Uninstalled;
+use tartan_containers::Engine;
+
+use super::places::Places;
+use crate::commands::setup::docker::DaemonConfig;
+
+/// `filters={"driver":["tartan"]}`
+const NETWORKS: &str = "/networks?filters=%7B%22driver%22%3A%5B%22tartan%22%5D%7D";
+/// How long Docker may take to answer, and to remove a network: it asks the agent about each of its addresses.
+const ANSWER: Duration = Duration::from_secs(2);
+const REMOVAL: Duration = Duration::from_secs(20);
+
+/// A network that is of no use without an agent.
+#[derive(Debug, PartialEq, Eq)]
+struct Network {
+    id: String,
+    name: String,
+}
+
+/// What there is, for a person.
+pub(crate) fn find(places: &Places) -> Vec<String> {
+    let networks = engine(places).map(|engine| networks(&engine)).unwrap_or_default();
+    let networks = networks.into_iter().map(|network| format!("Docker's network {}", network.name));
+    let config = places.machine.as_deref().and_then(config);
+    let entry = config.map(|config| format!("the node's name server in {}", config.path().display()));
+    networks.chain(entry).collect()
+}
+
+/// Removes the networks, as long as there is an agent that Docker can ask.
+pub(crate) fn remove_networks(places: &Places, outcome: &mut Uninstalled) {
+    let Some(engine) = engine(places) else { return };
+    for Network { id, name } in networks(&engine) {
+        match engine.delete(&format!("/networks/{id}"), REMOVAL) {
+            Ok(_) => outcome.removed.push(format!("Docker's network {name}")),
+            Err(error) => {
+                let error = anyhow::Error::new(error);
+                let remedy = format!("once its containers are gone, run docker network rm {name}");
+                outcome.kept.push(format!("Docker's network {name}: {error:#}; {remedy}"));
+            }
+        }
+    }
+}
+
+/// Takes the name server out of Docker's configuration.
+pub(crate) fn remove_name_server(places: &Places, outcome: &mut Uninstalled) {
+    let Some(mut config) = places.machine.as_deref().and_then(config) else { return };
+    NAME_SERVERS.into_iter().for_each(|server| config.remove(server));
+    let entry = format!("the node's name server in {}", config.path().display());
+    match config.write() {
+        Ok(()) => outcome.removed.push(entry),
+        Err(error) => outcome.failed.push(format!("{entry}: {error:#}")),
+    }
+}
+
+/// The Docker that runs. Without its pid file it does not, and systemd would start it for whoever connects to its socket
+/// (systemd.socket(5)).
+fn engine(places: &Places) -> Option<Engine> {
+    let socket = places.docker.as_deref().filter(|socket| socket.with_extension("pid").exists())?;
+    Some(Engine::new(socket))
+}
+
+/// The networks of Tartan's driver, whoever made them; none if Docker does not answer.
+fn networks(engine: &Engine) -> Vec<Network> {
+    engine.get(NETWORKS, ANSWER).map(|listed| read(&listed)).unwrap_or_default()
+}
+
+fn read(listed: &Value) -> Vec<Network> {
+    let network = |listed: &Value| {
+        let text = |key: &str| listed.get(key).and_then(Value::as_str).map(str::to_owned);
+        Some(Network { id: text("Id")?, name: text("Name")? })
+    };
+    listed.as_array().into_iter().flatten().filter_map(network).collect()
+}
+
+/// Docker's configuration, if it names a server of ours.
+fn config(root: &Path) -> Option<DaemonConfig> {
+    let config = DaemonConfig::read(root).ok()?;
+    NAME_SERVERS.into_iter().any(|server| config.names(server)).then_some(config)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn networks_that_a_person_made_are_among_those_to_remove() {
+        let by_agent = json!({"Id": "1a", "Name": "tartan", "Labels": {"dev.tartan.made-by": "agent"}});
+        let listed = json!([by_agent, {"Id": "2b", "Name": "blue", "Labels": {}}]);
+        let names: Vec<String> = read(&listed).into_iter().map(|network| network.name).collect();
+        assert_eq!(names, ["tartan", "blue"]);
+        assert!(read(&json!({"message": "no"})).is_empty());
+    }
+}

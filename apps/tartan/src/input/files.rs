@@ -1,0 +1,297 @@
+//! The files that people hand in. All are read and checked before anything is sent.
+
+use std::fs::{self, File};
+use std::io::{self, IsTerminal, Read};
+use std::path::{Path, PathBuf};
+
+use tartan_objects::object::Object;
+use thiserror::Error;
+
+use crate::input::manifest::{self, Manifest, Reading, Surveyed};
+use crate::output::say;
+
+/// The longest file that is read: 32 MiB. Objects for Tartan often stand among much larger ones.
+const MAX_FILE: usize = 32 << 20;
+
+/// What is wrong with the input, a line for each file.
+#[derive(Debug, Error)]
+pub(crate) enum BadInput {
+    /// Of objects that were to be sent.
+    #[error("{}\nnothing was sent to the agent; correct this and try again", .0.join("\n"))]
+    Objects(Vec<String>),
+    /// Of files that are only read.
+    #[error("{0}")]
+    File(String),
+}
+
+/// Every object in these files; of folders in their files, by name, not in folders within. Objects that are not for Tartan are
+/// passed over and named on standard error, unless reading is strict.
+///
+/// # Errors
+/// With what is wrong in all of them.
+pub(crate) fn read(paths: &[PathBuf], how: &Reading) -> Result<Vec<Object>, BadInput> {
+    read_all(paths, how).map(|all| all.objects).map_err(BadInput::Objects)
+}
+
+/// The same for questions that no agent is asked. Workloads stand for their pods.
+///
+/// # Errors
+/// With what is wrong in all of them.
+pub(crate) fn read_offline(paths: &[PathBuf]) -> Result<Vec<Object>, BadInput> {
+    let how = Reading { as_pods: true, ..Reading::default() };
+    read_all(paths, &how).map(|all| all.objects).map_err(|wrong| BadInput::File(wrong.join("\n")))
+}
+
+/// The same, and everything in the files as it is written, also what is not for Tartan.
+///
+/// # Errors
+/// With what is wrong in all of them.
+pub(crate) fn read_with_documents(paths: &[PathBuf]) -> Result<Manifest, BadInput> {
+    let how = Reading { as_pods: true, keeps_documents: true, ..Reading::default() };
+    read_all(paths, &how).map_err(|wrong| BadInput::File(wrong.join("\n")))
+}
+
+/// Returns every object in a file or folder, of whatever kind, including those that `apply` would reject.
+///
+/// # Errors
+/// If a file cannot be read, or is not YAML or JSON.
+pub(crate) fn survey(path: &Path) -> Result<Vec<Surveyed>, BadInput> {
+    let how = Reading { surveys: true, in_folder: path.is_dir(), ..Reading::default() };
+    let mut all = Vec::new();
+    for file in sources(path) {
+        all.extend(file.and_then(|file| parse(&file, &how)).map_err(BadInput::File)?.1.surveyed);
+    }
+    Ok(all)
+}
+
+fn read_all(paths: &[PathBuf], how: &Reading) -> Result<Manifest, Vec<String>> {
+    let (mut all, mut wrong) = (Manifest::default(), Vec::new());
+    for path in paths {
+        let (mut found, mut others) = (0, Vec::new());
+        let is_folder = path != Path::new("-") && path.is_dir();
+        let how = &Reading { in_folder: is_folder, ..how.clone() };
+        for file in sources(path) {
+            match file.and_then(|file| parse(&file, how)) {
+                Ok((name, manifest)) => {
+                    let count = manifest.objects.len().max(manifest.documents.len());
+                    found += count;
+                    if !manifest.skipped.is_empty() {
+                        let kinds = manifest::counted(&manifest.skipped);
+                        let but = if how.keeps_documents { ", except for service mesh settings" } else { "" };
+                        others.push(format!("{name}: skipped {kinds}{but}"));
+                    }
+                    // In a folder, one file for others among several is no mistake, and a cluster may have none of what was asked.
+                    if count == 0 && !manifest.skipped.is_empty() && !is_folder {
+                        wrong.push(manifest.nothing_in(&name));
+                    }
+                    if count == 0 && manifest.skipped.is_empty() {
+                        let why = if manifest.has_list {
+                            "the list is empty"
+                        } else {
+                            "the file contains no objects"
+                        };
+                        say(format_args!("{name}: {why}"));
+                    }
+                    for warning in &manifest.warnings {
+                        say(format_args!("warning: {warning}"));
+                    }
+                    all.objects.extend(manifest.objects);
+                    all.documents.extend(manifest.documents);
+                }
+                Err(reason) => wrong.push(reason),
+            }
+        }
+        if is_folder && found == 0 && wrong.is_empty() {
+            wrong.push(format!("{}: no objects of a kind that Tartan uses", path.display()));
+        }
+        for line in others.iter().filter(|_| found > 0) {
+            say(format_args!("{line}"));
+        }
+    }
+    if wrong.is_empty() { Ok(all) } else { Err(wrong) }
+}
+
+fn parse(path: &Path, how: &Reading) -> Result<(String, Manifest), String> {
+    let (name, text) = text(path)?;
+    let manifest = manifest::read(&name, &text, how)?;
+    Ok((name, manifest))
+}
+
+/// The files that a path stands for.
+fn sources(path: &Path) -> Vec<Result<PathBuf, String>> {
+    if path == Path::new("-") || !path.is_dir() {
+        return vec![Ok(path.into())];
+    }
+    match in_folder(path) {
+        Ok(files) if files.is_empty() => {
+            vec![Err(format!("{}: the directory has no .yaml, .yml or .json file", path.display()))]
+        }
+        Ok(files) => files.into_iter().map(Ok).collect(),
+        Err(error) => vec![Err(format!("{}: cannot be read: {error}", path.display()))],
+    }
+}
+
+fn in_folder(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()?;
+    let wanted = |path: &PathBuf| {
+        path.extension().is_some_and(|end| end == "yaml" || end == "yml" || end == "json") && !path.is_dir()
+    };
+    let mut files: Vec<PathBuf> = entries.iter().map(fs::DirEntry::path).filter(wanted).collect();
+    files.sort();
+    Ok(files)
+}
+
+/// A file's name for messages, and its text, in whichever Unicode encoding it is.
+pub(crate) fn text(path: &Path) -> Result<(String, String), String> {
+    let limit = MAX_FILE as u64 + 1;
+    let mut bytes = Vec::new();
+    let (name, read) = if path == Path::new("-") {
+        if io::stdin().is_terminal() {
+            say(format_args!("reading standard input; end it with Ctrl-D"));
+        }
+        ("standard input".to_string(), io::stdin().lock().take(limit).read_to_end(&mut bytes))
+    } else {
+        let read = File::open(path).and_then(|file| file.take(limit).read_to_end(&mut bytes));
+        (path.display().to_string(), read)
+    };
+    read.map_err(|error| format!("{name}: cannot be read: {error}"))?;
+    if bytes.len() > MAX_FILE {
+        return Err(format!("{name}: the input is larger than {} MiB", MAX_FILE >> 20));
+    }
+    match decode(bytes) {
+        Ok(text) => Ok((name, text)),
+        Err(line) => Err(format!("{name}:{line}: invalid UTF-8")),
+    }
+}
+
+/// The text of a file in UTF-8 or UTF-16, without its byte-order mark (YAML 1.2.2, section 5.2). Else the line that is no text.
+fn decode(bytes: Vec<u8>) -> Result<String, usize> {
+    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        let (pairs, rest) = bytes.as_chunks();
+        let units = pairs.iter().map(|pair| unit(*pair));
+        let text: Result<String, _> = char::decode_utf16(units).collect();
+        text.ok().filter(|_| rest.is_empty()).ok_or(1)
+    };
+    match bytes.as_slice() {
+        [0xff, 0xfe, text @ ..] => utf16(text, u16::from_le_bytes),
+        [0xfe, 0xff, text @ ..] => utf16(text, u16::from_be_bytes),
+        // Without a mark the first character tells: it is ASCII.
+        [first, 0, _, 0, ..] if *first != 0 => utf16(&bytes, u16::from_le_bytes),
+        [0, first, 0, _, ..] if *first != 0 => utf16(&bytes, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, text @ ..] => utf8(text.to_vec()),
+        _ => utf8(bytes),
+    }
+}
+
+fn utf8(bytes: Vec<u8>) -> Result<String, usize> {
+    String::from_utf8(bytes).map_err(|error| {
+        let valid = error.as_bytes().iter().take(error.utf8_error().valid_up_to());
+        valid.filter(|byte| **byte == b'\n').count() + 1
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use serde::Deserialize;
+    use serde_json::{Map, Value};
+
+    use super::*;
+
+    /// What a sample in `tests/manifests` means to Kubernetes.
+    #[derive(Deserialize)]
+    struct Expected {
+        objects: Vec<Value>,
+        skipped: BTreeMap<String, usize>,
+    }
+
+    /// An object without what a server adds of its own accord, and without notes.
+    fn essence(mut object: Value) -> Value {
+        let is_empty = |value: &Value| value.as_object().is_some_and(Map::is_empty);
+        if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
+            metadata.remove("annotations");
+            if let Some(labels) = metadata.get_mut("labels").and_then(Value::as_object_mut) {
+                labels.remove("kubernetes.io/metadata.name");
+            }
+            metadata.retain(|_, value| !is_empty(value));
+        }
+        if object["kind"] == "Pod"
+            && let Some(spec) = object.get_mut("spec").and_then(Value::as_object_mut)
+        {
+            spec.retain(|key, value| key != "serviceAccountName" || value != "default");
+        }
+        if let Some(object) = object.as_object_mut() {
+            object.retain(|_, value| !is_empty(value));
+        }
+        // A range of one port is a port.
+        for direction in ["ingress", "egress"] {
+            let rules = object.pointer_mut(&format!("/spec/{direction}")).and_then(Value::as_array_mut);
+            let ports =
+                |rule: &mut Value| rule.get_mut("ports").and_then(Value::as_array_mut).map(std::mem::take);
+            for rule in rules.into_iter().flatten() {
+                if let Some(mut ports) = ports(rule) {
+                    for port in ports.iter_mut().filter_map(Value::as_object_mut) {
+                        if port.get("endPort") == port.get("port") {
+                            port.remove("endPort");
+                        }
+                    }
+                    rule["ports"] = ports.into();
+                }
+            }
+        }
+        object
+    }
+
+    #[test]
+    fn manifests_mean_what_they_mean_to_kubernetes() {
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/manifests");
+        let mut files: Vec<PathBuf> =
+            fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
+        files.retain(|path| !path.to_string_lossy().ends_with(".expected.json"));
+        files.sort();
+        assert!(files.len() >= 60, "{}", files.len());
+        let mut wrong = Vec::new();
+        for path in files {
+            let expected = fs::read_to_string(path.with_extension("expected.json")).unwrap();
+            let expected: Expected = serde_json::from_str(&expected).unwrap();
+            let wanted: Vec<Value> = expected.objects.into_iter().map(essence).collect();
+            let name = path.file_name().unwrap().display();
+            match parse(&path, &Reading::default()) {
+                Ok((_, manifest)) => {
+                    let found = manifest.objects.iter().map(|object| serde_json::to_value(object).unwrap());
+                    let found: Vec<Value> = found.map(essence).collect();
+                    if found != wanted || manifest.skipped != expected.skipped {
+                        wrong.push(format!(
+                            "{name}: {} and {:?}\n  not {} and {:?}",
+                            Value::from(found),
+                            manifest.skipped,
+                            Value::from(wanted),
+                            expected.skipped
+                        ));
+                    }
+                }
+                Err(reason) => wrong.push(format!("{name}: refused: {reason}")),
+            }
+        }
+        assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    }
+
+    #[test]
+    fn text_is_read_in_every_encoding_that_editors_write() {
+        let text = "kind: X # ä\r\n";
+        let utf16 = |unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect::<Vec<u8>>();
+        let (little, big) = (utf16(u16::to_le_bytes), utf16(u16::to_be_bytes));
+        for bytes in [
+            text.as_bytes().to_vec(),
+            [b"\xef\xbb\xbf", text.as_bytes()].concat(),
+            [b"\xff\xfe", little.as_slice()].concat(),
+            [b"\xfe\xff", big.as_slice()].concat(),
+            little,
+            big,
+        ] {
+            assert_eq!(decode(bytes).as_deref(), Ok(text));
+        }
+        assert_eq!(decode(b"a\n\xe4".to_vec()), Err(2), "a legacy code page");
+    }
+}

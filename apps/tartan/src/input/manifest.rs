@@ -1,0 +1,491 @@
+//! Texts as people keep them: several kinds of objects mixed, lists, JSON in a row. What is not for Tartan is passed over.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::Value;
+use tartan_model::Name;
+use tartan_objects::calico::{self, Diagnostic};
+use tartan_objects::meta::Source;
+use tartan_objects::object::{self, AliasBudget, Document, MAX_OBJECTS, Object, ObjectError, ObjectKind};
+
+use crate::client::agent::SERVICE;
+use crate::input::items::{self, Part};
+use crate::input::kinds;
+use crate::input::listed_node;
+use crate::input::workload;
+
+/// How deep lists may be within lists.
+const MAX_DEPTH: u8 = 8;
+
+/// How texts are read.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Reading {
+    /// The namespace of objects that name none.
+    pub(crate) namespace: Option<Name>,
+    /// Objects of other kinds are errors.
+    pub(crate) strict: bool,
+    /// The text is one of a folder's, where files without any object are usual, too (Kustomize, Helm).
+    pub(crate) in_folder: bool,
+    /// Workloads stand for a pod, pods on their node's network are left out, and Kubernetes' Nodes are read.
+    pub(crate) as_pods: bool,
+    /// Everything is also kept as it is written, whoever it is for. It need not be an object.
+    pub(crate) keeps_documents: bool,
+    /// Nothing is refused or warned about. Every object goes into [`Manifest::surveyed`] instead.
+    pub(crate) surveys: bool,
+    /// The budget for alias expansion, shared by all files of a command.
+    pub(crate) aliases: AliasBudget,
+}
+
+/// What a text holds.
+#[derive(Debug, Default)]
+pub(crate) struct Manifest {
+    pub(crate) objects: Vec<Object>,
+    /// How many objects of each other kind were passed over.
+    pub(crate) skipped: BTreeMap<String, usize>,
+    /// Keys that have no effect, each with its place and what to do.
+    pub(crate) warnings: Vec<String>,
+    /// Everything as it is written, each part of a list by itself, if [`Reading::keeps_documents`] says so.
+    pub(crate) documents: Vec<(Value, Source)>,
+    /// Every object of any kind, if [`Reading::surveys`] says so.
+    pub(crate) surveyed: Vec<Surveyed>,
+    /// There was a list, also if nothing is in it.
+    pub(crate) has_list: bool,
+}
+
+/// An object as it is written, and what Tartan makes of it.
+#[derive(Debug)]
+pub(crate) struct Surveyed {
+    pub(crate) written: Value,
+    /// The object, or why `apply` rejects it. None if it is for another program.
+    pub(crate) read: Option<Result<Object, String>>,
+}
+
+/// As much of an object as tells what to do with it.
+#[derive(Debug, Default, Deserialize)]
+struct Head {
+    #[serde(default, rename = "apiVersion")]
+    api_version: Option<String>,
+    #[serde(default)]
+    kind: Option<String>,
+    #[serde(default)]
+    metadata: Option<HeadMetadata>,
+    #[serde(default)]
+    items: Option<IgnoredAny>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+struct HeadMetadata {
+    #[serde(default)]
+    namespace: Option<String>,
+}
+
+/// Reads every object in a text that is for Tartan.
+///
+/// # Errors
+/// With what is wrong, and where.
+pub(crate) fn read(file: &str, text: &str, how: &Reading) -> Result<Manifest, String> {
+    let mut manifest = Manifest::default();
+    let documents = object::documents(text);
+    if let Some(Document { offset, .. }) = documents.iter().find(|it| !how.aliases.admits(it.text)) {
+        return Err(format!("{file}:{}: {}", offset + 1, AliasBudget::EXCEEDED));
+    }
+    for Document { offset, text } in documents {
+        let part = Part { offset, text: text.into() };
+        manifest.add(file, &part, how, 0)?;
+        if manifest.objects.len() > MAX_OBJECTS {
+            return Err(format!("{file}: contains more than {MAX_OBJECTS} objects"));
+        }
+    }
+    let may_be_empty = manifest.has_list || (how.in_folder && !how.strict);
+    if manifest.objects.is_empty()
+        && manifest.skipped.is_empty()
+        && manifest.surveyed.is_empty()
+        && !may_be_empty
+    {
+        return Err(ObjectError::Empty { file: file.into() }.to_string());
+    }
+    Ok(manifest)
+}
+
+impl Manifest {
+    /// Says that a file holds nothing for Tartan.
+    pub(crate) fn nothing_in(&self, file: &str) -> String {
+        format!(
+            "{file}: no objects of a kind that Tartan uses: found {}; this release supports {}",
+            counted(&self.skipped),
+            ObjectKind::ALL.map(|kind| kind.to_string()).join(", ")
+        )
+    }
+}
+
+/// Kinds with their numbers, in words.
+pub(crate) fn counted(kinds: &BTreeMap<String, usize>) -> String {
+    let all =
+        kinds.iter().map(|(kind, count)| if *count == 1 { kind.clone() } else { format!("{count} {kind}") });
+    all.collect::<Vec<_>>().join(", ")
+}
+
+impl Manifest {
+    /// Adds what a part of a text holds: an object, or those of a list.
+    fn add(&mut self, file: &str, part: &Part<'_>, how: &Reading, depth: u8) -> Result<(), String> {
+        let first = part.offset + 1;
+        if depth > MAX_DEPTH {
+            return Err(format!("{file}:{first}: lists are nested too deeply"));
+        }
+        let values = items::of_json(&part.text);
+        let part = match values.as_slice() {
+            [] => part,
+            [one] => &one.behind(part.offset),
+            several => {
+                let mut several = several.iter().map(|value| value.behind(part.offset));
+                return several.try_for_each(|value| self.add(file, &value, how, depth + 1));
+            }
+        };
+        let head: Head = object::from_yaml(&part.text)
+            .unwrap_or_else(|_| Head { kind: written_kind(&part.text), ..Head::default() });
+        if let Some(items) = head.items(&part.text) {
+            let items = items.map_err(|error| located(file, part, &error))?;
+            self.has_list = true;
+            let mut items = items.iter().map(|item| head.name_kind(item.behind(part.offset)));
+            return items.try_for_each(|item| self.add(file, &item, how, depth + 1));
+        }
+        if how.surveys {
+            let written: Value =
+                object::from_yaml(&part.text).map_err(|error| located(file, part, &error))?;
+            let is_ours = head.kind.is_some() && !head.is_of_others();
+            let read =
+                is_ours.then(|| objects_of(file, part, &head, how).map(|mut all| all.pop()).transpose());
+            self.surveyed.extend(written.is_object().then(|| Surveyed { written, read: read.flatten() }));
+            return Ok(());
+        }
+        if how.keeps_documents {
+            // What is no YAML is refused below, if it is for Tartan.
+            let value = object::from_yaml(&part.text);
+            self.documents.extend(value.ok().map(|value| (value, Source::new(file, first))));
+        }
+        let has_kind = !head.kind.as_deref().unwrap_or_default().is_empty();
+        if !has_kind && depth == 0 && (how.in_folder || how.keeps_documents) && !how.strict {
+            *self.skipped.entry("document without a kind".into()).or_default() += 1;
+            return Ok(());
+        }
+        let kind = head.kind.as_deref().unwrap_or_default();
+        if let Some(pod) = how.as_pods.then(|| workload::pod(kind, &part.text)).flatten() {
+            let pod = pod.map_err(|error| located(file, part, &error))?;
+            match pod {
+                Some(pod) => {
+                    self.objects.push(Object::Pod(pod).from_source(Some(Source::new(file, first))));
+                }
+                None => *self.skipped.entry(format!("{kind} with hostNetwork")).or_default() += 1,
+            }
+            return Ok(());
+        }
+        let version = head.api_version.as_deref();
+        if how.as_pods && (version, kind) == (Some("v1"), "Node") {
+            let node =
+                listed_node::from_kubernetes(&part.text).map_err(|error| located(file, part, &error))?;
+            self.objects.push(Object::Node(node).from_source(Some(Source::new(file, first))));
+            return Ok(());
+        }
+        if let Some(meant) = head.is_of_others().then(|| kinds::misspelling_of(version, kind)).flatten() {
+            return Err(format!(
+                "{file}:{first}: there is no kind {} in {}; did you mean {meant} of {}?",
+                short(kind),
+                short(version.unwrap_or("any API version")),
+                meant.api_version()
+            ));
+        }
+        if !how.strict && head.is_of_others() {
+            if let Some(advice) = kinds::replacement(version, kind) {
+                self.warnings.push(format!("{file}:{first}: {} is not enforced: {advice}", head.full_kind()));
+            }
+            if kind == "Installation"
+                && version.is_some_and(|version| version.starts_with("operator.tigera.io/"))
+            {
+                let advice = "convert it to a ClusterNetwork with `tartan import calico`";
+                self.warnings.push(format!("{file}:{first}: Installation has no effect: {advice}"));
+            }
+            *self.skipped.entry(head.full_kind()).or_default() += 1;
+            return Ok(());
+        }
+        let objects = match objects_of(file, part, &head, how) {
+            // Only policies that name a Service need it, and files of applications also have parts of some, such as patches.
+            Err(reason) if !how.strict && head.is_service() => {
+                self.warnings.push(format!("{reason}; skipped this Service"));
+                *self.skipped.entry("Service".into()).or_default() += 1;
+                return Ok(());
+            }
+            other => other?,
+        };
+        for mut object in objects {
+            if let (Object::Node(node), true) = (&mut object, how.as_pods) {
+                node.spec.addresses = listed_node::addresses(&part.text);
+            }
+            let warnings = calico::warnings(object.kind(), &part.text).into_iter();
+            self.warnings.extend(warnings.map(|Diagnostic { line, column, message }| {
+                format!("{file}:{}:{column}: {message}", part.offset + line)
+            }));
+            self.objects.push(object);
+        }
+        Ok(())
+    }
+}
+
+/// Reads the objects of a part that is for Tartan.
+fn objects_of(file: &str, part: &Part<'_>, head: &Head, how: &Reading) -> Result<Vec<Object>, String> {
+    let objects = object::parse(file, &part.text).map_err(|error| {
+        let error = match error {
+            ObjectError::Text { file, line, column, .. } if has_placeholder(&part.text, line) => {
+                ObjectError::Text { file, line, column, reason: TEMPLATE.into() }
+            }
+            other => other,
+        };
+        moved(error, part.offset)
+    })?;
+    let placed = objects.into_iter().map(|object| {
+        let source = object.source().map(|source| Source::new(file, source.line + part.offset));
+        in_namespace(object.from_source(source), head, how)
+            .map_err(|reason| format!("{file}:{}: {reason}", part.offset + 1))
+    });
+    placed.collect()
+}
+
+impl Head {
+    /// The items of a list; None of what is none.
+    fn items<'a>(&self, text: &'a str) -> Option<Result<Vec<Part<'a>>, serde_saphyr::Error>> {
+        let kind = self.kind.as_deref().unwrap_or_default();
+        if kind.is_empty() && items::is_array(text) {
+            return Some(items::of_array(text));
+        }
+        let is_list =
+            kind.ends_with("List") && known(kind).is_none() || kind.is_empty() && self.items.is_some();
+        is_list.then(|| items::of_list(text))
+    }
+
+    /// An item that does not name its kind is of the list's, as servers answer.
+    fn name_kind<'a>(&self, item: Part<'a>) -> Part<'a> {
+        let kind = self.kind.as_deref().and_then(|kind| kind.strip_suffix("List")).unwrap_or_default();
+        let own: Head = object::from_yaml(&item.text).unwrap_or_default();
+        match &self.api_version {
+            Some(version) if !kind.is_empty() && own.kind.is_none() => item.of_kind(version, kind),
+            _ => item,
+        }
+    }
+
+    /// Whether the object is for another program: its kind, or the group that defines the kind, is not one of Tartan's.
+    fn is_of_others(&self) -> bool {
+        let Some(kind) = self.kind.as_deref().filter(|kind| !kind.is_empty()) else { return false };
+        ObjectKind::of(self.api_version.as_deref(), kind).is_none()
+    }
+
+    fn is_service(&self) -> bool {
+        let kind = self.kind.as_deref().unwrap_or_default();
+        ObjectKind::of(self.api_version.as_deref(), kind) == Some(SERVICE)
+    }
+
+    /// The kind, behind it the group if another has a kind of this name.
+    fn full_kind(&self) -> String {
+        let kind = short(self.kind.as_deref().unwrap_or_default());
+        match (known(&kind), &self.api_version) {
+            (Some(_), Some(version)) => format!("{kind} of {}", short(version)),
+            _ => kind,
+        }
+    }
+}
+
+const TEMPLATE: &str =
+    "this is a template (it contains `{{`); render it first, for example with `helm template`";
+
+/// Whether a program such as Helm fills something in on a line.
+fn has_placeholder(text: &str, line: u64) -> bool {
+    let line = usize::try_from(line).ok().and_then(|line| text.lines().nth(line.checked_sub(1)?));
+    line.is_some_and(|line| line.contains("{{"))
+}
+
+/// The kind of an object whose text is no YAML, such as a template's.
+fn written_kind(text: &str) -> Option<String> {
+    text.lines().find_map(|line| Some(line.strip_prefix("kind:")?.trim().to_owned()))
+}
+
+/// The kind of this name, if Tartan has one.
+fn known(kind: &str) -> Option<ObjectKind> {
+    ObjectKind::of(None, kind)
+}
+
+fn short(text: &str) -> String {
+    text.chars().filter(|c| !c.is_control()).take(64).collect()
+}
+
+/// An object that names no namespace is in the one that was asked for.
+fn in_namespace(mut object: Object, head: &Head, how: &Reading) -> Result<Object, String> {
+    let Some(wanted) = &how.namespace else { return Ok(object) };
+    let written = head.metadata.as_ref().and_then(|metadata| metadata.namespace.as_deref());
+    let Some(place) = object.namespace_mut() else { return Ok(object) };
+    match written.filter(|written| !written.is_empty()) {
+        Some(written) if written != wanted.as_str() => Err(format!(
+            "the object is in namespace {}, not in {wanted}: omit -n, or correct one of them",
+            short(written)
+        )),
+        _ => {
+            *place = wanted.clone();
+            Ok(object)
+        }
+    }
+}
+
+/// The message of an error in a part of a file.
+fn located(file: &str, part: &Part<'_>, error: &serde_saphyr::Error) -> String {
+    let (line, column) = error.location().map_or((1, 1), |at| (at.line(), at.column()));
+    format!("{file}:{}:{column}: {}", part.offset + line, object::reason(&error.to_string()))
+}
+
+/// The message of an error in a document that begins behind so many lines.
+fn moved(error: ObjectError, offset: u64) -> String {
+    let moved = match error {
+        ObjectError::Text { file, line, column, reason } => {
+            ObjectError::Text { file, line: line + offset, column, reason }
+        }
+        ObjectError::Network { file, line, source } => {
+            ObjectError::Network { file, line: line + offset, source }
+        }
+        ObjectError::TooLarge { file, line } => ObjectError::TooLarge { file, line: line + offset },
+        other => other,
+    };
+    moved.to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const POLICY: &str = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: web}\nspec: {podSelector: {}}\n";
+    const DEPLOYMENT: &str = "apiVersion: apps/v1\nkind: Deployment\nmetadata: {name: web}\nspec:\n  \
+        template: {metadata: {labels: {app: web}}, spec: {containers: [{name: web}]}}\n";
+
+    fn names(text: &str, how: &Reading) -> Result<Vec<String>, String> {
+        read("a.yaml", text, how).map(|manifest| manifest.objects.iter().map(Object::name).collect())
+    }
+
+    fn loose(text: &str) -> Result<Vec<String>, String> {
+        names(text, &Reading::default())
+    }
+
+    #[test]
+    fn other_kinds_are_passed_over_and_counted() {
+        let text = format!("{DEPLOYMENT}--- # the policy\n{POLICY}---\n{DEPLOYMENT}");
+        let manifest = read("a.yaml", &text, &Reading::default()).unwrap();
+        assert_eq!(manifest.objects.len(), 1);
+        assert_eq!(manifest.objects[0].source().unwrap().to_string(), "a.yaml:7");
+        assert_eq!(counted(&manifest.skipped), "2 Deployment");
+        let strict = names(&text, &Reading { strict: true, ..Reading::default() }).unwrap_err();
+        assert!(strict.starts_with("a.yaml:1:1: kind \"Deployment\" is not known"), "{strict}");
+        let none = read("a.yaml", DEPLOYMENT, &Reading::default()).unwrap();
+        assert!(none.objects.is_empty() && none.nothing_in("a.yaml").contains("found Deployment;"));
+    }
+
+    #[test]
+    fn lists_and_json_in_every_shape_are_taken() {
+        let policy = |name: &str| {
+            format!(
+                r#"{{"apiVersion":"networking.k8s.io/v1","kind":"NetworkPolicy","metadata":{{"name":"{name}","namespace":"shop"}},"spec":{{"podSelector":{{}}}}}}"#
+            )
+        };
+        let (a, b) = (policy("a"), policy("b"));
+        for text in [
+            format!(
+                r#"{{"apiVersion":"v1","kind":"List","items":[{a},{b}],"metadata":{{"resourceVersion":""}}}}"#
+            ),
+            format!(r#"{{"kind":"NetworkPolicyList","items":[{a},{b}]}}"#),
+            format!("[{a},\n{b}]"),
+            format!("{a}\n{b}\n"),
+            format!("{a}{b}"),
+            format!("apiVersion: v1\nitems:\n- {a}\n- {b}\nkind: List\n"),
+        ] {
+            assert_eq!(
+                loose(&text).as_deref(),
+                Ok(["shop/a".to_owned(), "shop/b".to_owned()].as_slice()),
+                "{text}"
+            );
+        }
+        assert_eq!(loose(&a).unwrap(), ["shop/a"]);
+        let wrong = loose("kind: List\nitems:\n- {kind: NetworkPolicy, metadata: {name: bad}, spec: 7}\n")
+            .unwrap_err();
+        assert!(wrong.starts_with("a.yaml:3:"), "{wrong}");
+        // The text of a list that is no YAML.
+        let wrong = loose("kind: List\nitems:\n- kind: Pod\n   metadata: {name: bad}\n").unwrap_err();
+        assert!(wrong.starts_with("a.yaml:4:12: "), "{wrong}");
+    }
+
+    #[test]
+    fn a_service_that_is_not_whole_keeps_no_policy_back() {
+        let patch =
+            "apiVersion: v1\nkind: Service\nmetadata: {name: web}\nspec: {ports: [{nodePort: 30080}]}\n";
+        let template = "apiVersion: v1\nkind: Service\nmetadata: {name: {{ .Release.Name }}}\n";
+        let elsewhere = "apiVersion: v1\nkind: Service\nmetadata: {name: web, namespace: bar}\n";
+        let shop = Reading { namespace: Some("shop".parse().unwrap()), ..Reading::default() };
+        for service in [patch, template, elsewhere] {
+            let text = format!("{service}---\n{POLICY}");
+            let manifest = read("a.yaml", &text, &shop).unwrap();
+            assert_eq!(
+                (manifest.objects.len(), counted(&manifest.skipped)),
+                (1, "Service".into()),
+                "{service}"
+            );
+            assert!(manifest.warnings[0].ends_with("; skipped this Service"), "{:?}", manifest.warnings);
+            assert!(read("a.yaml", &text, &Reading { strict: true, ..shop.clone() }).is_err(), "{service}");
+        }
+    }
+
+    #[test]
+    fn a_template_is_called_one() {
+        let template = POLICY.replace("{name: web}", "{name: {{ .Release.Name }}}");
+        let refused = loose(&template).unwrap_err();
+        assert!(refused.contains("this is a template"), "{refused}");
+    }
+
+    #[test]
+    fn a_namespace_that_is_asked_for_is_that_of_objects_without_one() {
+        let shop = Reading { namespace: Some("shop".parse().unwrap()), ..Reading::default() };
+        assert_eq!(names(POLICY, &shop).unwrap(), ["shop/web"]);
+        assert_eq!(loose(POLICY).unwrap(), ["default/web"]);
+        let other = POLICY.replace("{name: web}", "{name: web, namespace: bar}");
+        let refused = names(&other, &shop).unwrap_err();
+        assert!(refused.starts_with("a.yaml:1: the object is in namespace bar, not in shop"), "{refused}");
+    }
+
+    #[test]
+    fn kinds_of_other_groups_and_templates_are_passed_over() {
+        let cilium = POLICY.replace("networking.k8s.io/v1", "cilium.io/v2");
+        let template = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: {{ .Release.Name }}}\n";
+        let text = format!("{cilium}---\n{template}---\n{POLICY}");
+        let manifest = read("a.yaml", &text, &Reading::default()).unwrap();
+        assert_eq!(manifest.objects.len(), 1);
+        assert_eq!(counted(&manifest.skipped), "ConfigMap, NetworkPolicy of cilium.io/v2");
+        assert!(loose("replicas: 3\n").is_err());
+        let folder = Reading { in_folder: true, ..Reading::default() };
+        assert_eq!(names("replicas: 3\n", &folder), Ok(Vec::new()));
+    }
+
+    #[test]
+    fn calicos_objects_are_taken_and_kubernetes_nodes_are_not() {
+        let node = "apiVersion: v1\nkind: Node\nmetadata: {name: n1}\n";
+        let calico = node.replace("v1", "projectcalico.org/v3");
+        let configuration = "apiVersion: crd.projectcalico.org/v1\nkind: BGPConfiguration\nmetadata: {name: default}\n\
+            spec: {logSeverityScreen: Debug}\n";
+        let text = format!("{node}---\n{calico}---\n{configuration}");
+        let manifest = read("a.yaml", &text, &Reading::default()).unwrap();
+        assert_eq!(manifest.objects.iter().map(Object::name).collect::<Vec<_>>(), ["n1", "default"]);
+        assert_eq!(counted(&manifest.skipped), "Node of v1");
+        assert_eq!(
+            manifest.warnings,
+            ["a.yaml:12:27: logSeverityScreen has no effect: set `log` in tartand.toml"]
+        );
+    }
+
+    #[test]
+    fn errors_have_the_lines_of_the_file() {
+        let wrong = loose(&format!("{POLICY}---\n{}", POLICY.replace("{podSelector: {}}", "7"))).unwrap_err();
+        assert!(wrong.starts_with("a.yaml:9:7: "), "{wrong}");
+    }
+}

@@ -1,0 +1,125 @@
+//! The chains for routed connections of pods: masquerading, and isolation between networks.
+
+use tartan_model::{Family, NAME_SERVERS};
+
+use crate::antispoof::{NODES, PORT, TUNNEL_PORTS, VNI, VNIS};
+use crate::nftables::Field::{Destination, Source};
+use crate::nftables::KeyType::{Address, Prefix};
+use crate::nftables::{
+    ACCEPT, ByFamily, Chain, DEVICES, DROP, Field, Hook, PODS, Rule, Set, Statement, TCP, UDP, goto, is,
+    is_address, is_family, is_not, jump,
+};
+use crate::reason::{Reason, deny};
+use crate::reserved::priority::{GUARDS, SOURCE_NAT, TUNNEL_NOTRACK};
+use crate::{by_family, name_server};
+
+/// The sources and destinations of connections that are masqueraded.
+pub static MASQUERADED: ByFamily =
+    by_family!("masquerade", |name, F| Set::new(name, &[Prefix(F); 2]).intervals());
+/// The sources and destinations that are exempt from masquerading, even if they are in [`MASQUERADED`].
+pub static NOT_MASQUERADED: ByFamily =
+    by_family!("kept", |name, F| Set::new(name, &[Prefix(F); 2]).intervals());
+/// Pairs of ranges that are in different networks.
+pub static CROSS_NETWORK: ByFamily =
+    by_family!("across", |name, F| Set::new(name, &[Prefix(F); 2]).intervals());
+/// Pairs a pod in an internal network with each range that it may reach. One range contains the pod's own address.
+pub static INTERNAL: ByFamily =
+    by_family!("internal", |name, F| Set::new(name, &[Address(F), Prefix(F)]).intervals());
+/// The ranges of Service addresses that this node announces, each paired with itself.
+pub static SERVICE_RANGES: ByFamily =
+    by_family!("services", |name, F| Set::new(name, &[Prefix(F); 2]).intervals());
+/// The addresses of this node's pods in a layer 2 segment that spans nodes. Connections to them are never masqueraded.
+pub static LOCAL_PODS: ByFamily = by_family!("local", |name, F| Set::new(name, &[Address(F)]));
+
+pub(crate) const MASQUERADE_CHAIN: &str = "way_out";
+pub(crate) const ISOLATION_CHAIN: &str = "apart";
+
+/// The source ports of masqueraded connections. Servers listen on lower ones, and so does VXLAN (8472): its packets are
+/// not tracked, so a reply to that port would not be translated back.
+const SOURCE_PORTS: (u16, u16) = (32768, 65535);
+
+pub(crate) fn sets() -> impl Iterator<Item = &'static Set> {
+    [&MASQUERADED, &NOT_MASQUERADED, &CROSS_NETWORK, &INTERNAL, &SERVICE_RANGES, &LOCAL_PODS]
+        .into_iter()
+        .flat_map(|sets| &sets.0)
+}
+
+/// Returns the chains that masquerade pods' connections to the outside, and in a cross-node layer 2 segment also
+/// connections from the outside to pods on other nodes. Tunnel packets between nodes are exempt from conntrack, so that
+/// no program translates the source address by which the anti-spoofing rules accept them.
+pub(crate) fn chains() -> Vec<Chain> {
+    // Bridged frames pass this hook too, such as those to 255.255.255.255, and their receivers' policies need the real
+    // sender. Looking up the pair (address, address) in the set tests whether it is a pod's.
+    let bridged = Family::ALL.map(|f| {
+        let (from_pod, to_no_pod) =
+            (MASQUERADED[f].contains([Source(f); 2]), MASQUERADED[f].lacks([Destination(f); 2]));
+        vec![is(Field::Oifname, DEVICES), is_family(f), from_pod, to_no_pod, ACCEPT]
+    });
+    let leaving = Family::ALL.map(|f| {
+        let ends = [Source(f), Destination(f)];
+        let to_other_node = LOCAL_PODS[f].lacks([Destination(f)]);
+        vec![
+            is_family(f),
+            MASQUERADED[f].contains(ends),
+            NOT_MASQUERADED[f].lacks(ends),
+            to_other_node,
+            goto("leave"),
+        ]
+    });
+    let between_nodes = Family::ALL.map(|f| {
+        vec![
+            is_family(f),
+            NODES[f].contains([Source(f)]),
+            NODES[f].contains([Destination(f)]),
+            Statement::Notrack,
+        ]
+    });
+    // Once masqueraded, a pod's packet to an unpublished address of a node would pass for a tunnel packet.
+    let forged =
+        [PODS, DEVICES].map(|link| vec![is(Field::Iifname, link), VNIS.contains(VNI), deny(Reason::Tunnel)]);
+    let to_tunnel = || vec![vec![is(Field::Protocol, UDP), TUNNEL_PORTS.contains(PORT), goto("outer")]];
+    vec![
+        Chain::nat(MASQUERADE_CHAIN, Hook::Postrouting, SOURCE_NAT, [bridged, leaving].concat()),
+        Chain::new("outer", [between_nodes, forged].concat()),
+        Chain::filter("outer_in", Hook::Prerouting, TUNNEL_NOTRACK, to_tunnel()),
+        Chain::filter("outer_out", Hook::Output, TUNNEL_NOTRACK, to_tunnel()),
+    ]
+}
+
+/// Returns the chain that masquerades every connection that reaches it.
+pub(crate) fn leave() -> Chain {
+    let with_ports = [TCP, UDP]
+        .map(|protocol| vec![is(Field::Protocol, protocol), Statement::Masquerade(Some(SOURCE_PORTS))]);
+    Chain::new("leave", with_ports.into_iter().chain([vec![Statement::Masquerade(None)]]).collect())
+}
+
+/// Returns the chains that drop forwarded packets between networks (after DNAT), between an internal network and the
+/// outside, and to unused Service addresses.
+pub(crate) fn isolation() -> [Chain; 2] {
+    // The pair (address, address) is in the set only if the address belongs to a pod in an internal network.
+    let is_internal = |family: Family, pod| INTERNAL[family].contains([pod; 2]);
+    // The name server's address belongs to the node, so every service of the node listens there, too.
+    let to_node = NAME_SERVERS.map(|server| {
+        let (f, other_port) =
+            (Family::of(server), is_not(Field::DestinationPort, name_server::PORT.to_be_bytes().to_vec()));
+        [&is_address(Destination, server)[..], &[other_port, is_internal(f, Source(f)), deny(Reason::Across)]]
+            .concat()
+    });
+    let across = Family::ALL.map(|f| {
+        vec![is_family(f), CROSS_NETWORK[f].contains([Source(f), Destination(f)]), deny(Reason::Across)]
+    });
+    let [ipv4, ipv6] = Family::ALL.map(|f| {
+        [(Source(f), Destination(f)), (Destination(f), Source(f))].map(|(pod, other)| {
+            vec![is_family(f), is_internal(f, pod), INTERNAL[f].lacks([pod, other]), deny(Reason::Across)]
+        })
+    });
+    // No Service has translated the destination. The next router would send the packet back, because this node
+    // announces the range.
+    let mut forward: Vec<Rule> =
+        Family::ALL.map(|f| vec![is_family(f), SERVICE_RANGES[f].contains([Destination(f); 2]), DROP]).into();
+    forward.push(vec![jump("across")]);
+    [
+        Chain::new("across", [to_node, across, ipv4, ipv6].concat()),
+        Chain::filter(ISOLATION_CHAIN, Hook::Forward, GUARDS, forward),
+    ]
+}

@@ -1,0 +1,222 @@
+//! The statements of a rule, and the packet fields that they read.
+
+use std::borrow::Cow;
+use std::net::IpAddr;
+
+use tartan_model::Family;
+
+use super::Name;
+
+/// The name prefix of the host ends of pods' veth pairs.
+pub(crate) const PODS: &[u8] = b"tt";
+/// The name prefix of Tartan's bridges and tunnels.
+pub(crate) const DEVICES: &[u8] = b"tart";
+// Values of `Field::PacketType` (linux/if_packet.h).
+pub(crate) const BROADCAST: &[u8] = &[1];
+pub(crate) const MULTICAST: &[u8] = &[2];
+// Values of `Field::Protocol`.
+pub(crate) const TCP: &[u8] = &[6];
+pub(crate) const UDP: &[u8] = &[17];
+pub(crate) const ICMPV6: &[u8] = &[58];
+
+pub const ACCEPT: Statement = Statement::Verdict(Verdict::Accept);
+pub const DROP: Statement = Statement::Verdict(Verdict::Drop);
+pub const RETURN: Statement = Statement::Verdict(Verdict::Return);
+
+/// An nftables rule. Its statements run in order, until one does not match.
+pub type Rule = Vec<Statement>;
+
+/// A match or an action. Sets and maps belong to the rule's table. A map lookup does not match if the key is missing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Statement {
+    /// Matches if the field begins with these bytes.
+    Is(Field, Cow<'static, [u8]>),
+    Not(Field, Cow<'static, [u8]>),
+    /// Matches if a one-byte field is in this inclusive range.
+    Between(Field, u8, u8),
+    /// Matches if the packet has more than this many bytes. In the family `bridge`, the Ethernet header does not count.
+    LongerThan(u32),
+    /// Matches this percentage of the packets, at random.
+    Percent(u8),
+    /// Matches at most this many packets per second, which is also the burst size.
+    Limit(u32),
+    /// Matches if the concatenation of the fields is in a set.
+    In(Name, Vec<Field>),
+    NotIn(Name, Vec<Field>),
+    /// Matches if the packet mark has any of these bits.
+    Marked(u32),
+    /// Matches if the packet mark has none of these bits.
+    Unmarked(u32),
+    /// Matches if the packet is in any of these conntrack states.
+    InState(&'static [CtState]),
+    /// Matches if the packet travels in this direction of its connection.
+    InDirection(CtDirection),
+    /// Matches if the connection's destination is translated.
+    IsDnat,
+    /// Matches if the destination is an address of this host.
+    ToThisHost,
+    /// Matches if the source is not an address of this host.
+    FromOtherHost,
+
+    /// Counts the packet in the rule's own counter.
+    Counter,
+    /// Counts the packet in a set of counters, under the field's value.
+    Count(Name, Field),
+    /// Sends the packet to an nfnetlink_log group, with a prefix.
+    Log(u16, &'static str),
+    /// Sets bits of the packet mark.
+    Mark(u32),
+    /// Clears bits of the packet mark.
+    Unmark(u32),
+    /// Replaces the bits `mask` of the conntrack mark.
+    MarkConnection {
+        mask: u32,
+        value: u32,
+    },
+    /// Sets the packet's priority to the value that a map has for these fields.
+    SetPriority(Name, Vec<Field>),
+    /// Sets the packet's priority to 0.
+    ClearPriority,
+    /// Overwrites [`Field::SourcePort`] or [`Field::DestinationPort`] of this packet, without connection tracking.
+    SetPort(Field, u16),
+    /// Exempts the packet from connection tracking.
+    Notrack,
+    /// Masquerades the connection with a random source port or ICMP identifier, from this range if one is given.
+    Masquerade(Option<(u16, u16)>),
+    /// Masquerades the connection, and keeps its source port if that is free.
+    MasqueradeKeepingPort,
+    /// DNATs the connection to the address and port that a map has for these fields.
+    Redirect(Family, Name, Vec<Field>),
+    /// DNATs the connection to this address, and keeps its port.
+    RedirectTo(IpAddr),
+    /// Applies the verdict that a verdict map has for these fields.
+    Dispatch(Name, Vec<Field>),
+    Verdict(Verdict),
+    /// A comment that `nft list` shows. An empty one is omitted.
+    Comment(String),
+}
+
+/// The verdict of a rule, or of an element of a verdict map.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Verdict {
+    /// Ends this base chain. Other base chains still see the packet.
+    Accept,
+    Drop,
+    /// Continues with the rule after the last jump.
+    Return,
+    /// Evaluates another chain, and continues with the next rule if that chain returns.
+    Jump(Name),
+    /// Continues in another chain, without returning to this one.
+    Goto(Name),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CtState {
+    Invalid,
+    Related,
+    New,
+    Untracked,
+}
+
+/// A direction of a connection: `Original` is from the client, and `Reply` from the server after all NAT.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CtDirection {
+    Original,
+    Reply,
+}
+
+/// A property of a packet or of its connection. An address in the IP header needs [`is_family`] before it; an address
+/// in conntrack does not match connections of the other family (net/netfilter/nft_ct.c, `nft_ct_get_eval`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Field {
+    /// The name of the input interface.
+    Iifname,
+    /// The name of the output interface.
+    Oifname,
+    /// The index of the input interface, or 0 for a packet that this host has generated.
+    Iif,
+    /// The kind of the input interface, such as `bridge`. A match on this field always fails for a physical interface.
+    Iifkind,
+    Oifkind,
+    /// The packet's priority (`skb->priority`).
+    Priority,
+    /// The next hop of the packet's route.
+    NextHop(Family),
+    /// IPv4 or IPv6 (`NFPROTO_*`), in `inet` tables.
+    Nfproto,
+    /// The transport protocol, after all IPv6 extension headers.
+    Protocol,
+    /// Unicast to this host (0), broadcast (1) or multicast (2).
+    PacketType,
+    EtherSource,
+    EtherDestination,
+    /// The type in the Ethernet header, which is 0x8100 for a frame with a VLAN tag.
+    EtherType,
+    Source(Family),
+    Destination(Family),
+    /// The first byte of the IPv4 source.
+    Ipv4SourceHead,
+    /// The first byte of the IPv4 destination.
+    Ipv4DestinationHead,
+    /// The first two bytes of the IPv6 destination.
+    Ipv6DestinationHead,
+    Ipv6HopLimit,
+    ArpSenderMac,
+    ArpSenderIpv4,
+    ArpTargetIpv4,
+    SourcePort,
+    DestinationPort,
+    /// The type of an ICMP or ICMPv6 message.
+    IcmpType,
+    /// The target of a neighbor solicitation or advertisement (RFC 4861, section 4).
+    NdTarget,
+    /// The network identifier of a VXLAN packet (RFC 7348, section 5).
+    Vni,
+    /// Eight bytes of a UDP datagram's payload, at this offset.
+    UdpPayload(u8),
+    /// 1 if IPsec has decrypted this incoming packet, and otherwise 0.
+    WasDecrypted,
+    /// 1 if IPsec will encrypt this outgoing packet, and otherwise 0.
+    WillBeEncrypted,
+    /// The connection's protocol. Like the other conntrack fields, it also applies to ICMP errors about the connection.
+    CtProtocol,
+    CtSource(CtDirection, Family),
+    CtDestination(CtDirection, Family),
+    CtSourcePort(CtDirection),
+    CtDestinationPort(CtDirection),
+    /// These bits of the conntrack mark. It must be the only field of a lookup.
+    CtMark(u32),
+}
+
+pub fn is(field: Field, value: impl Into<Cow<'static, [u8]>>) -> Statement {
+    Statement::Is(field, value.into())
+}
+
+pub fn is_not(field: Field, value: impl Into<Cow<'static, [u8]>>) -> Statement {
+    Statement::Not(field, value.into())
+}
+
+pub fn is_family(family: Family) -> Statement {
+    is(Field::Nfproto, if family == Family::Ipv4 { &[2] } else { &[10] })
+}
+
+/// Matches an address in the IP header. `field` is [`Field::Source`] or [`Field::Destination`].
+pub fn is_address(field: fn(Family) -> Field, address: IpAddr) -> [Statement; 2] {
+    let bytes = match address {
+        IpAddr::V4(address) => address.octets().to_vec(),
+        IpAddr::V6(address) => address.octets().to_vec(),
+    };
+    [is_family(Family::of(address)), is(field(Family::of(address)), bytes)]
+}
+
+pub fn is_port(field: Field, port: u16) -> Statement {
+    is(field, port.to_be_bytes().to_vec())
+}
+
+pub fn jump(chain: impl Into<Name>) -> Statement {
+    Statement::Verdict(Verdict::Jump(chain.into()))
+}
+
+pub fn goto(chain: impl Into<Name>) -> Statement {
+    Statement::Verdict(Verdict::Goto(chain.into()))
+}

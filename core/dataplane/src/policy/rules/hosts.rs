@@ -1,0 +1,357 @@
+//! Builds the chains and sets for host endpoints, which apply policies to the node's own network interfaces (links).
+//!
+//! A host endpoint has policies at up to four stages: untracked (before conntrack), pre-DNAT, local (traffic to and
+//! from the node), and forwarded. At the last two, a reply is evaluated as part of its connection, so the reply's
+//! output link counts as the connection's input link. Traffic on a local pod's own link is subject to that pod's
+//! policies instead.
+
+use std::collections::BTreeSet;
+
+use tartan_model::{Family, IfName};
+
+use super::peers::identity_chain;
+use super::shared::{
+    DENY_OTHER, LOCAL_PODS, MARK_EPOCH, accept_current_epoch, address_set, client, is_by_packet, is_reply,
+    look_up, neighbor_discovery, server,
+};
+use crate::by_family;
+use crate::nftables::CtDirection::{Original, Reply};
+use crate::nftables::CtState::{Invalid, Untracked};
+use crate::nftables::KeyType::{self, Port, Prefix, Protocol};
+use crate::nftables::{
+    ACCEPT, ByFamily, Chain, Data, Field, Hook, RETURN, Rule, Set, Statement, goto, is, is_family, jump,
+};
+use crate::policy::{Direction, HostBinding, Stage};
+use crate::reserved::mark::PRE_DNAT_ALLOWED;
+use crate::reserved::priority::{
+    HOST_POLICY_BEFORE_NAT, HOST_POLICY_FORWARD, HOST_POLICY_INPUT, HOST_POLICY_OUTPUT, HOST_POLICY_UNTRACKED,
+};
+
+// Chains for reply packets that the node receives and sends.
+const REPLIES_IN: &str = "host_answers_in";
+const REPLIES_OUT: &str = "host_answers_out";
+/// Chain for connections that the node opens and whose destination is DNATed.
+const TRANSLATED: &str = "host_translated";
+// Chains that evaluate a forwarded connection on its input link and on its output link.
+const INPUT_LINK: &str = "host_came_by";
+const OUTPUT_LINK: &str = "host_leaves_by";
+
+/// Returns the name of the base chain for a stage of host endpoint policies. It exists only while the stage is in use.
+pub const fn entry(stage: Stage) -> &'static str {
+    match stage {
+        Stage::Local => "host_in",
+        Stage::Forwarded => "host_forward",
+        Stage::BeforeDnat => "host_before",
+        Stage::Untracked => "host_raw",
+    }
+}
+
+/// The name of the loopback interface, padded to `IFNAMSIZ`.
+const LOOPBACK: &[u8] = b"lo\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
+
+/// A stage and direction at which host endpoint policies are evaluated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct EvaluationPoint {
+    pub stage: Stage,
+    pub direction: Direction,
+}
+
+impl EvaluationPoint {
+    /// Returns the evaluation points of the given stages. Pre-DNAT policies apply only to incoming traffic, so that
+    /// stage has no egress point.
+    pub fn of(stages: &BTreeSet<Stage>) -> impl Iterator<Item = EvaluationPoint> + '_ {
+        let both =
+            |stage: &Stage| Direction::ALL.map(|direction| EvaluationPoint { stage: *stage, direction });
+        let pre_dnat_egress = EvaluationPoint { stage: Stage::BeforeDnat, direction: Direction::Egress };
+        stages.iter().flat_map(both).filter(move |point| *point != pre_dnat_egress)
+    }
+
+    fn name(self) -> String {
+        let stage = match self.stage {
+            Stage::Local => "local",
+            Stage::Forwarded => "forwarded",
+            Stage::BeforeDnat => "called",
+            Stage::Untracked => "untracked",
+        };
+        format!("{stage}_{}", self.direction)
+    }
+
+    /// Returns the verdict map from link names to host endpoint chains.
+    pub fn links(self) -> Set {
+        Set::named(format!("links_{}", self.name()).into(), &[KeyType::IfName]).with(Data::Verdict)
+    }
+
+    /// Returns the name of a link's chain. For `None`, returns the default chain, which serves all links without their
+    /// own.
+    pub fn chain_of(self, link: Option<&IfName>) -> String {
+        let link = link.map(|link| format!("_{link}")).unwrap_or_default();
+        format!("host_{}{link}", self.name())
+    }
+
+    /// Returns the name of the verdict map from the host endpoint's addresses to the chains with their policies.
+    pub fn address_map(self, link: Option<&IfName>, family: Family) -> String {
+        format!("{}_{}", self.chain_of(link), family.lowercase())
+    }
+
+    /// Returns the default chain as it is when no host endpoint uses it. It leaves the packet to later stages or to
+    /// other policies.
+    pub fn default_chain(self) -> Chain {
+        let rules = if is_by_packet(self.stage) { vec![vec![ACCEPT]] } else { Vec::new() };
+        Chain::new(self.chain_of(None), rules)
+    }
+
+    /// Returns the name of the chain that selects the host endpoint by the packet's input or output link.
+    fn dispatch_name(self, link: Field) -> String {
+        let way = if link == Field::Iifname { "by_iif" } else { "by_oif" };
+        format!("{way}_{}", self.name())
+    }
+
+    fn dispatch(self, link: Field) -> Chain {
+        Chain::new(
+            self.dispatch_name(link),
+            vec![vec![self.links().dispatch([link])], vec![goto(self.chain_of(None))]],
+        )
+    }
+
+    /// Returns the link fields (input, output or both) that select the host endpoint at this point.
+    fn fields(self) -> &'static [Field] {
+        match (self.stage, self.direction) {
+            (Stage::Local | Stage::Forwarded, _) => &[Field::Iifname, Field::Oifname],
+            (_, Direction::Ingress) => &[Field::Iifname],
+            (_, Direction::Egress) => &[Field::Oifname],
+        }
+    }
+}
+
+const LOCAL_IN: EvaluationPoint = EvaluationPoint { stage: Stage::Local, direction: Direction::Ingress };
+const LOCAL_OUT: EvaluationPoint = EvaluationPoint { stage: Stage::Local, direction: Direction::Egress };
+
+/// Returns the set of failsafe rules, which allow connections regardless of policy. Its key is the peer address, the
+/// protocol and the server port.
+pub fn failsafe_set(direction: Direction, family: Family) -> &'static Set {
+    static INGRESS: ByFamily =
+        by_family!("open_ingress", |name, F| Set::new(name, &[Prefix(F), Protocol, Port]).intervals());
+    static EGRESS: ByFamily =
+        by_family!("open_egress", |name, F| Set::new(name, &[Prefix(F), Protocol, Port]).intervals());
+    if direction == Direction::Ingress { &INGRESS[family] } else { &EGRESS[family] }
+}
+
+/// Returns the static sets for the given stages.
+pub(super) fn sets(stages: &BTreeSet<Stage>) -> impl Iterator<Item = Set> {
+    let directions = Direction::ALL.into_iter().filter(|_| !stages.is_empty());
+    let failsafe =
+        directions.flat_map(|direction| Family::ALL.map(|family| failsafe_set(direction, family).clone()));
+    EvaluationPoint::of(stages).map(EvaluationPoint::links).chain(failsafe)
+}
+
+/// Returns a host endpoint's maps from addresses to policy chains, and its chain.
+pub fn link(row: &HostBinding) -> ([Set; 2], Chain) {
+    let HostBinding { stage, direction, .. } = *row;
+    let (point, name) = (EvaluationPoint { stage, direction }, row.interface.as_ref());
+    let maps =
+        Family::ALL.map(|f| address_set(point.address_map(name, f), f).with(Data::Verdict).intervals());
+    let mut rules = Vec::from_iter(
+        (stage == Stage::Local).then(|| vec![Statement::InState(&[Invalid]), goto(DENY_OTHER)]),
+    );
+    for (family, map) in Family::ALL.into_iter().zip(&maps) {
+        rules.push(look_up(direction == Direction::Egress, is_by_packet(stage), family, |own| {
+            map.dispatch(own)
+        }));
+    }
+    rules.push(vec![
+        goto(identity_chain(stage, direction, row.otherwise)),
+        Statement::Comment(row.about.clone()),
+    ]);
+    (maps, Chain::new(point.chain_of(name), rules))
+}
+
+/// Returns the static chains for the given stages. The chains of individual host endpoints are not included.
+pub(super) fn chains(stages: &BTreeSet<Stage>) -> Vec<Chain> {
+    let has_pre_dnat = stages.contains(&Stage::BeforeDnat);
+    let by_links = |point: EvaluationPoint| point.fields().iter().map(move |link| point.dispatch(*link));
+    let of_stage = |stage: &Stage| match stage {
+        Stage::Local => vec![
+            Chain::new(REPLIES_IN, evaluate_link(LOCAL_OUT, Field::Iifname)),
+            Chain::new(REPLIES_OUT, replies_out(has_pre_dnat)),
+            Chain::new(
+                TRANSLATED,
+                [exemptions(Field::Oifname), evaluate_link(LOCAL_OUT, Field::Oifname)].concat(),
+            ),
+            Chain::filter(entry(*stage), Hook::Input, HOST_POLICY_INPUT, to_node(has_pre_dnat)),
+            Chain::filter("host_out", Hook::Output, HOST_POLICY_OUTPUT, from_node()),
+            Chain::filter("host_out_nat", Hook::Postrouting, HOST_POLICY_BEFORE_NAT, vec![translated()]),
+        ],
+        Stage::Forwarded => vec![
+            Chain::new(INPUT_LINK, forwarded_link(Direction::Ingress)),
+            Chain::new(OUTPUT_LINK, forwarded_link(Direction::Egress)),
+            Chain::filter(entry(*stage), Hook::Forward, HOST_POLICY_FORWARD, forwarded(has_pre_dnat)),
+        ],
+        Stage::BeforeDnat => {
+            vec![Chain::filter(entry(*stage), Hook::Prerouting, HOST_POLICY_BEFORE_NAT, pre_dnat())]
+        }
+        Stage::Untracked => vec![
+            Chain::filter(
+                entry(*stage),
+                Hook::Prerouting,
+                HOST_POLICY_UNTRACKED,
+                untracked(Direction::Ingress),
+            ),
+            Chain::filter("host_raw_out", Hook::Output, HOST_POLICY_UNTRACKED, untracked(Direction::Egress)),
+        ],
+    };
+    EvaluationPoint::of(stages).flat_map(by_links).chain(stages.iter().flat_map(of_stage)).collect()
+}
+
+/// Returns rules that accept traffic without evaluating host endpoint policies: loopback traffic, connections already
+/// allowed in the current policy generation, untracked packets, and connections of local pods.
+fn exemptions(link: Field) -> Vec<Rule> {
+    let mut rules =
+        vec![accept_loopback(link), accept_current_epoch(), vec![Statement::InState(&[Untracked]), ACCEPT]];
+    rules.extend([if_local_pod(client, &ACCEPT), if_local_pod(server, &ACCEPT)].concat());
+    rules
+}
+
+fn accept_loopback(link: Field) -> Rule {
+    vec![is(link, LOOPBACK), ACCEPT]
+}
+
+/// Returns rules that execute `then` if one end of the connection is a local pod.
+fn if_local_pod(end: fn(Family) -> Field, then: &Statement) -> [Rule; 2] {
+    Family::ALL.map(|family| vec![LOCAL_PODS[family].contains([end(family)]), then.clone()])
+}
+
+/// Returns rules that allow connections matching a failsafe rule. Outgoing connections are also matched by their
+/// destination before DNAT, because the cluster's datastore may be behind a Service.
+fn failsafe_rules(direction: Direction) -> Vec<Rule> {
+    let mut rules = Vec::new();
+    for f in Family::ALL {
+        let allow = |peer, port| {
+            vec![failsafe_set(direction, f).contains([peer, Field::CtProtocol, port]), goto(MARK_EPOCH)]
+        };
+        match direction {
+            Direction::Ingress => rules.push(allow(client(f), Field::CtSourcePort(Reply))),
+            Direction::Egress => rules.extend([
+                allow(server(f), Field::CtSourcePort(Reply)),
+                allow(Field::CtDestination(Original, f), Field::CtDestinationPort(Original)),
+            ]),
+        }
+    }
+    rules
+}
+
+/// Returns the failsafe rules for stages that match on packet headers. With `with_replies`, a packet whose source port
+/// is a failsafe port is accepted as a reply.
+fn packet_failsafe_rules(is_incoming: bool, with_replies: bool) -> Vec<Rule> {
+    let (requests, replies, peer): (_, _, fn(Family) -> Field) = match is_incoming {
+        true => (Direction::Ingress, Direction::Egress, Field::Source),
+        false => (Direction::Egress, Direction::Ingress, Field::Destination),
+    };
+    let mut rules = Vec::new();
+    for f in Family::ALL {
+        let allow = |direction, port| {
+            vec![is_family(f), failsafe_set(direction, f).contains([peer(f), Field::Protocol, port]), ACCEPT]
+        };
+        rules.push(allow(requests, Field::DestinationPort));
+        rules.extend(with_replies.then(|| allow(replies, Field::SourcePort)));
+    }
+    rules
+}
+
+/// Applies the failsafe rules and the link's policies, and marks allowed connections with the policy generation.
+fn evaluate_link(point: EvaluationPoint, link: Field) -> Vec<Rule> {
+    let mut rules = failsafe_rules(point.direction);
+    rules.extend([vec![jump(point.dispatch_name(link))], vec![goto(MARK_EPOCH)]]);
+    rules
+}
+
+fn to_node(has_pre_dnat: bool) -> Vec<Rule> {
+    let mut rules = exemptions(Field::Iifname);
+    rules.extend(has_pre_dnat.then(|| if_pre_dnat_allowed(MARK_EPOCH)));
+    rules.push(vec![is_reply(), goto(REPLIES_IN)]);
+    rules.extend(evaluate_link(LOCAL_IN, Field::Iifname));
+    rules
+}
+
+/// Returns the rules for packets that the node sends. Packets with a non-local source are skipped, because kube-proxy
+/// in IPVS mode forwards Service traffic through the output hook. DNATed packets are evaluated in postrouting instead,
+/// where their output link is known.
+fn from_node() -> Vec<Rule> {
+    let mut rules = exemptions(Field::Oifname);
+    rules.extend([vec![Statement::FromOtherHost, ACCEPT], vec![is_reply(), goto(REPLIES_OUT)]]);
+    rules.extend(failsafe_rules(Direction::Egress));
+    rules.extend([
+        vec![Statement::IsDnat, ACCEPT],
+        vec![jump(LOCAL_OUT.dispatch_name(Field::Oifname))],
+        vec![goto(MARK_EPOCH)],
+    ]);
+    rules
+}
+
+/// Returns the postrouting rule that selects the node's own DNATed connections. Forwarded packets also pass this hook,
+/// and have an input interface there since Linux 5.7.
+fn translated() -> Rule {
+    vec![Statement::IsDnat, Statement::InDirection(Original), is(Field::Iif, &[0; 4]), goto(TRANSLATED)]
+}
+
+/// Returns the rules for replies that the node sends. Pre-DNAT policies cannot be evaluated on a reply, so if that
+/// stage is in use, replies are accepted and the client's next packet decides.
+fn replies_out(has_pre_dnat: bool) -> Vec<Rule> {
+    if has_pre_dnat { vec![vec![ACCEPT]] } else { evaluate_link(LOCAL_IN, Field::Oifname) }
+}
+
+/// Returns the rules that evaluate a forwarded connection on both its input and its output link. They do not mark the
+/// connection as allowed, because pod policies are evaluated afterwards.
+fn forwarded(has_pre_dnat: bool) -> Vec<Rule> {
+    let mut rules = vec![accept_current_epoch(), vec![Statement::InState(&[Untracked]), ACCEPT]];
+    if has_pre_dnat {
+        rules.extend([if_pre_dnat_allowed(OUTPUT_LINK), vec![is_reply(), goto(OUTPUT_LINK)]]);
+    }
+    rules.extend([vec![jump(INPUT_LINK)], vec![goto(OUTPUT_LINK)]]);
+    rules
+}
+
+/// Returns the rules for one link of a forwarded connection. A local pod's link is not a host endpoint, and is skipped.
+fn forwarded_link(direction: Direction) -> Vec<Rule> {
+    let (pods, usual, for_replies) = match direction {
+        Direction::Ingress => (if_local_pod(client, &RETURN), Field::Iifname, Field::Oifname),
+        Direction::Egress => (if_local_pod(server, &RETURN), Field::Oifname, Field::Iifname),
+    };
+    let point = EvaluationPoint { stage: Stage::Forwarded, direction };
+    [pods, [vec![is_reply(), goto(point.dispatch_name(for_replies))], vec![goto(point.dispatch_name(usual))]]]
+        .concat()
+}
+
+/// Returns a rule that, if a pre-DNAT policy allowed the packet, clears the mark bit and continues in the chain `then`.
+fn if_pre_dnat_allowed(then: &'static str) -> Rule {
+    vec![Statement::Marked(PRE_DNAT_ALLOWED), Statement::Unmark(PRE_DNAT_ALLOWED), goto(then)]
+}
+
+fn pre_dnat() -> Vec<Rule> {
+    let point = EvaluationPoint { stage: Stage::BeforeDnat, direction: Direction::Ingress };
+    let mut rules = vec![
+        accept_loopback(Field::Iifname),
+        accept_current_epoch(),
+        vec![Statement::InState(&[Invalid, Untracked]), ACCEPT],
+        vec![is_reply(), ACCEPT],
+    ];
+    rules.extend(if_local_pod(client, &ACCEPT));
+    rules.extend(packet_failsafe_rules(true, false));
+    rules.extend([vec![jump(point.dispatch_name(Field::Iifname))], vec![Statement::Mark(PRE_DNAT_ALLOWED)]]);
+    rules
+}
+
+/// Returns the rules of the untracked stage. Every packet is evaluated on its own, and packets that a policy allows
+/// bypass conntrack.
+fn untracked(direction: Direction) -> Vec<Rule> {
+    let is_incoming = direction == Direction::Ingress;
+    let link = if is_incoming { Field::Iifname } else { Field::Oifname };
+    let mut rules = vec![accept_loopback(link)];
+    rules.extend(neighbor_discovery());
+    rules.extend(Family::ALL.map(|f| {
+        [look_up(is_incoming, true, f, |peer| LOCAL_PODS[f].contains(peer)), vec![ACCEPT]].concat()
+    }));
+    rules.extend(packet_failsafe_rules(is_incoming, true));
+    let point = EvaluationPoint { stage: Stage::Untracked, direction };
+    rules.extend([vec![jump(point.dispatch_name(link))], vec![Statement::Notrack]]);
+    rules
+}

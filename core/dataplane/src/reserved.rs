@@ -1,0 +1,98 @@
+//! The numbers that Tartan takes from spaces which it shares with other programs: mark bits, netfilter hook priorities
+//! and route metrics. `docs/reference` promises the ranges.
+
+/// Bits of the packet mark and of the conntrack mark.
+pub mod mark {
+    /// The IP hooks have seen this bridged frame, so policies were applied to it.
+    pub const SEEN: u32 = 0x0100_0000;
+    /// Marks a packet that Tartan's rule in Docker's table must accept.
+    pub const PASSING: u32 = 0x0200_0000;
+    /// A pre-DNAT policy allowed the packet.
+    pub const PRE_DNAT_ALLOWED: u32 = 0x0400_0000;
+    /// A policy tier's chain allowed the connection.
+    pub const TIER_ALLOWED: u32 = 0x0800_0000;
+    /// The frame is not addressed to its receiver, and its priority holds the receiver's tag.
+    pub const STRAY: u32 = 0x1000_0000;
+
+    /// The bits of the conntrack mark that hold the generation number of the policies.
+    pub const EPOCH: u32 = 0x7fff_0000;
+}
+
+/// Priorities of base chains, lowest first. For comparison, conntrack runs at -200, DNAT at -100, most firewalls at 0
+/// to 10, and SNAT at 100 (linux/netfilter_ipv4.h, `enum nf_ip_hook_priorities`).
+pub mod priority {
+    /// Restores the source port of the name server's replies before any other rule sees them.
+    pub const NAME_SERVER_REPLIES: i32 = -450;
+    /// Anti-spoofing and isolation. Fragments are not reassembled yet, but are useless without the first one.
+    pub const GUARDS: i32 = -350;
+    /// Exempts tunnel packets from conntrack (`NF_IP_PRI_RAW`).
+    pub const TUNNEL_NOTRACK: i32 = -300;
+    pub const HOST_POLICY_UNTRACKED: i32 = -290;
+    /// Host policies run after conntrack, and before any translation on the same hook.
+    pub const HOST_POLICY_BEFORE_NAT: i32 = -150;
+    /// DNS redirection runs before the DNAT of Docker and of host ports, because the first DNAT rule that matches wins.
+    pub const NAME_SERVER_DNAT: i32 = -110;
+    /// Host port DNAT runs after kube-proxy's DNAT, so that a Service with the same port wins (CVE-2019-9946).
+    pub const HOST_PORTS: i32 = -99;
+    pub const HOST_POLICY_FORWARD: i32 = -10;
+    pub const BEFORE_FIREWALLS: i32 = -5;
+    pub const POD_POLICY: i32 = 0;
+    /// In the family `bridge`, after br_netfilter has passed the frame to the IP hooks
+    /// (net/bridge/br_netfilter_hooks.c, `br_nf_ops`: -1, or 0 on newer kernels). At equal priority, the hook that
+    /// registered last would run first.
+    pub const AFTER_BRIDGE_NETFILTER: i32 = 1;
+    pub const HOST_POLICY_OUTPUT: i32 = 10;
+    /// Masquerading has kube-proxy's priority. Whichever translates a connection first chooses the same
+    /// address.
+    pub const SOURCE_NAT: i32 = 100;
+    pub const AFTER_FIREWALLS: i32 = 105;
+    /// Pod policies on input run after IPVS (net/netfilter/ipvs/ip_vs_core.c, `ip_vs_ops4`). Packets that IPVS forwards
+    /// are evaluated on output instead, when their backend is known.
+    pub const POD_POLICY_INPUT: i32 = 110;
+    pub const HOST_POLICY_INPUT: i32 = 120;
+    /// Changes the port of DNS queries after every filter has seen port 53.
+    pub const NAME_SERVER_QUERIES: i32 = 1000;
+}
+
+/// Metrics of routes. Routes to pods and peers have the kernel's default, and take precedence over all of these.
+pub mod metric {
+    /// Routes that cover a whole block or pool.
+    pub const FALLBACK: u32 = 8400;
+    /// Routes over a path that loses packets. Only probes use them, unless the selected path's device disappears.
+    pub const RETRIED_DIRECT: u32 = 8410;
+    pub const RETRIED_VXLAN: u32 = 8411;
+    /// Routes that were learned through BGP.
+    pub const LEARNED: u32 = 8450;
+    /// The route that carries traffic while an IPv6 route is deleted and added again.
+    pub const TEMPORARY: u32 = 8499;
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    /// Returns the values of all constants in a module of this file, so that a new one cannot be left out.
+    fn values(module: &str) -> Vec<(&'static str, i64)> {
+        let (_, text) = include_str!("reserved.rs").split_once(&format!("pub mod {module} {{")).unwrap();
+        let constants = text.split_once("\n}").unwrap().0.split("pub const ").skip(1);
+        let parse = |constant: &'static str| {
+            let number = constant.split_once("= ").unwrap().1.split_once(';').unwrap().0.replace('_', "");
+            let value = number.strip_prefix("0x").map_or(number.parse(), |hex| i64::from_str_radix(hex, 16));
+            (constant.split_once(':').unwrap().0, value.unwrap())
+        };
+        constants.map(parse).collect()
+    }
+
+    #[test]
+    fn no_number_is_used_twice_or_is_outside_its_promised_range() {
+        for module in ["mark", "priority", "metric"] {
+            let all = values(module);
+            let distinct: BTreeSet<i64> = all.iter().map(|(_, value)| *value).collect();
+            assert!(all.len() >= 5 && distinct.len() == all.len(), "{all:?}");
+        }
+        for (name, bit) in values("mark").into_iter().filter(|(name, _)| *name != "EPOCH") {
+            assert!(bit.count_ones() == 1 && bit & !0x7f00_0000 == 0, "{name}");
+        }
+        assert!(values("metric").iter().all(|(_, metric)| (8400..=8499).contains(metric)));
+    }
+}

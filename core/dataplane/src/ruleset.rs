@@ -1,0 +1,116 @@
+//! The ruleset: the chains and sets of all tables that the agent keeps, apart from the policy table. Rules name no pod
+//! and no peer; those are set elements, which are reconciled separately.
+
+use std::fmt;
+
+use serde::Serialize;
+
+use crate::nftables::{Table, TableFamily};
+use crate::{DockerHost, antispoof, host_ports, masquerade, plain};
+
+/// The chains and sets of Tartan's nftables tables, except the policy table, as one kernel object.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct Ruleset {
+    /// True if the tables are as this process wrote them. Otherwise they are rewritten, in one transaction.
+    pub intact: bool,
+    /// The optional chains. `None` means that the agent does not know yet which it needs, and keeps the chains and the
+    /// features' tables that the kernel has.
+    pub parts: Option<Parts>,
+    /// True if unencrypted packets are dropped where encryption is required. While `parts` is `None`, this can only be
+    /// turned on.
+    pub refuses_plain: bool,
+    /// The tables that features define, each named `tartan.FEATURE`.
+    #[serde(skip)]
+    pub features: Vec<Table>,
+}
+
+/// The chains of the main tables that exist only where they are needed, because they slow packets down.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+pub struct Parts {
+    /// Enables masquerading, which makes the kernel track all connections.
+    pub masquerade: bool,
+    /// Enables isolation between networks.
+    pub isolation: bool,
+    /// Makes bridges drop frames that have not passed the IP hooks, where policies are enforced.
+    #[serde(rename = "judged")]
+    pub bridge_policy: bool,
+    /// Enables host ports, which also make the kernel track all connections.
+    pub host_ports: bool,
+    /// The node has no bridged pods, and gets none.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub no_bridged_pods: bool,
+    /// The node has no routed pods, and gets none.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub no_routed_pods: bool,
+}
+
+impl Ruleset {
+    /// Returns an unmodified ruleset with these optional chains and no feature tables.
+    pub fn of(parts: Parts) -> Ruleset {
+        Ruleset { intact: true, parts: Some(parts), ..Ruleset::default() }
+    }
+
+    /// Returns a ruleset that must be rewritten. Its optional parts are inferred from the `inet` table's chain names.
+    pub fn from_chains(names: &[String]) -> Ruleset {
+        let has = |chain: &str| names.iter().any(|name| name == chain);
+        let parts = Parts {
+            masquerade: has(masquerade::MASQUERADE_CHAIN),
+            isolation: has(masquerade::ISOLATION_CHAIN),
+            bridge_policy: has(antispoof::SEEN_CHAIN),
+            host_ports: has(host_ports::CHAIN),
+            ..Parts::default()
+        };
+        Ruleset { parts: Some(parts), refuses_plain: has(plain::CHAIN), ..Ruleset::default() }
+    }
+
+    /// Returns the three main tables and then the features' tables, including those that the node does not
+    /// [need](Parts::needs). With `uses_bpf`, BPF programs do anti-spoofing for routed pods and the node in place of
+    /// chains, using the same elements. `docker` adds the chains that are needed alongside Docker's firewall.
+    pub fn tables(&self, uses_bpf: bool, docker: Option<&DockerHost>) -> Vec<Table> {
+        let parts = self.parts.unwrap_or_default();
+        let mut inet = antispoof::inet(parts, uses_bpf);
+        if parts.masquerade || parts.host_ports {
+            inet.chains.push(masquerade::leave());
+        }
+        inet.chains.extend(parts.masquerade.then(masquerade::chains).into_iter().flatten());
+        inet.chains.extend(parts.host_ports.then(host_ports::chains).into_iter().flatten());
+        inet.chains.extend(parts.bridge_policy.then(antispoof::mark_seen));
+        inet.chains.extend(self.refuses_plain.then(|| plain::chains(parts.masquerade)).into_iter().flatten());
+        inet.chains.extend(docker.into_iter().flat_map(DockerHost::chains));
+        inet.sets.extend(masquerade::sets().chain(host_ports::sets()).chain(plain::sets()));
+        let main = [antispoof::bridge(parts), antispoof::arp(), inet].map(antispoof::with_counters);
+        main.into_iter().chain(self.features.iter().cloned()).collect()
+    }
+
+    pub(crate) fn matches(&self, found: &Ruleset) -> bool {
+        match self.parts {
+            Some(_) => self == found,
+            None => self.intact == found.intact && (found.refuses_plain || !self.refuses_plain),
+        }
+    }
+}
+
+impl Parts {
+    /// Returns true if the node needs the main table of a family. Some kernels lack the families `bridge` and `arp`.
+    pub const fn needs(self, family: TableFamily, uses_bpf: bool) -> bool {
+        match family {
+            TableFamily::Inet => true,
+            TableFamily::Bridge => !self.no_bridged_pods,
+            TableFamily::Arp => !self.no_routed_pods && !uses_bpf,
+        }
+    }
+}
+
+impl fmt::Display for Ruleset {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Parts { masquerade, isolation, bridge_policy, host_ports, .. } = self.parts.unwrap_or_default();
+        write!(f, "ruleset tartan")?;
+        write!(f, "{}", if masquerade { " with masquerade" } else { "" })?;
+        write!(f, "{}", if isolation { " with network isolation" } else { "" })?;
+        write!(f, "{}", if bridge_policy { " with bridge filtering" } else { "" })?;
+        write!(f, "{}", if host_ports { " with host ports" } else { "" })?;
+        self.features.iter().try_for_each(|table| write!(f, " with table {}", table.id.name))?;
+        write!(f, "{}", if self.refuses_plain { " dropping unencrypted packets" } else { "" })?;
+        write!(f, "{}", if self.intact { "" } else { " modified by another program" })
+    }
+}

@@ -1,0 +1,195 @@
+//! Turns the findings of `explain` into its answer.
+
+use std::net::IpAddr;
+
+use tartan_api::explain::{Explanation, Layer, Step};
+use tartan_model::{Direction, Verdict};
+use tartan_policy::explain::{self as compiler, Flow};
+use tartan_policy::form::{Action, Kind};
+use tartan_policy::request::Certificate;
+
+use super::path::PathReport;
+use super::trace::{Finding, Trace};
+use crate::policy::endpoints::EndpointId;
+use crate::query::policies::rule_name;
+use crate::query::topology::Topology;
+use crate::{World, addresses};
+
+pub(super) fn explanation(world: &World, trace: &Trace) -> Explanation {
+    let (flow, policies) = (&trace.flow, trace.policies());
+    let (mut before, mut after, mut hint) = (String::new(), Vec::new(), None);
+    let (mut is_forwarder_denying, mut is_cached, mut masqueraded) = (false, false, None);
+    for finding in &trace.findings {
+        match finding {
+            Finding::Service { name, backends, port } => {
+                before += &format!("Service {name} forwards to port {port} of {backends}: ")
+            }
+            Finding::Sample { denied, count } => {
+                before += &format!(
+                    "several interfaces have these names, and {denied} of {count} connections between them are denied; for example: "
+                );
+            }
+            Finding::HostPort(port) => {
+                before += &format!("{port} is forwarded to port {} of {}: ", port.to, flow.server)
+            }
+            Finding::NotForwarded(node, _) => {
+                is_forwarder_denying = true;
+                after.push(format!("node {} does not forward it", world.peers.name_of(node)));
+            }
+            Finding::Masqueraded(seen) => masqueraded = Some(seen),
+            Finding::Hint(text) => hint = hint.or(Some(text)),
+            Finding::Path(path) => hint = hint.or(path.hint.as_ref()),
+            Finding::Cached => is_cached = true,
+            Finding::Isolated(_) | Finding::Policy(_) | Finding::Obstacle(_) => {}
+        }
+    }
+    let missing = [missing_proxy(world, flow, &policies), missing_account(world, flow, &policies)];
+    after.extend(missing.into_iter().flatten().map(String::from));
+    if let Some(seen) =
+        masqueraded.filter(|_| policies.steps.iter().any(|step| step.direction == Direction::Ingress))
+    {
+        after.push(format!("the server sees the address of the client's node, {seen}"));
+    }
+    let name = |end: IpAddr| {
+        let pod =
+            addresses::pods_at(world, end).into_iter().find_map(|pod| world.policy.engine().endpoint(&pod));
+        pod.map_or_else(|| end.to_string(), |pod| pod.name.to_string())
+    };
+    let cause =
+        || reason(world.evaluated_directions(flow).1, &policies, (&name(flow.client), &name(flow.server)));
+    after.insert(0, before + &trace.isolation().cloned().unwrap_or_else(cause));
+    let calls = if is_forwarder_denying { Vec::new() } else { policies.allowed_requests.clone() };
+    let layer = |step| if is_forwarder_denying { Layer::Kernel } else { enforcing_layer(world, flow, step) };
+    let with_mismatch = |step: &compiler::Step| {
+        let mismatch = || world.policy.engine().mismatch(&world.flow_at(step.direction, flow), step);
+        // The rules of a forwarding node are not those of either end.
+        let mismatch = (step.action.is_none() && !is_forwarder_denying).then(mismatch).flatten();
+        Step { mismatch: mismatch.map(|mismatch| mismatch.to_string()), ..report_step(world, step) }
+    };
+    let PathReport { path, is_encrypted, mtu, route, .. } = trace.path().cloned().unwrap_or_default();
+    let decisive = policies.decisive.as_ref();
+    Explanation {
+        from: trace.from,
+        to: flow.server,
+        verdict: if trace.is_denied() { Verdict::Deny } else { Verdict::Allow },
+        direction: decisive.map(|step| step.direction),
+        rule: decisive.map(|step| rule_name(world, &step.policy, step.rule)),
+        steps: policies.steps.iter().map(with_mismatch).collect(),
+        path,
+        sealed: is_encrypted,
+        mtu: mtu.map(u32::from),
+        route,
+        problem: trace.problem().cloned(),
+        hint: hint.cloned(),
+        reason: after.join("; "),
+        layer: decisive.map(layer).or((!calls.is_empty()).then_some(Layer::Proxy)),
+        calls,
+        client_node: addresses::node_at(world, flow.client)
+            .and_then(|node| addresses::node_name(world, node))
+            .cloned(),
+        encrypted: is_encrypted,
+        probe: None,
+        allowed_backends: None,
+        fast_path: is_cached && !trace.is_denied() && trace.problem().is_none(),
+    }
+}
+
+fn reason(
+    exemption: Option<&'static str>,
+    explanation: &compiler::Explanation,
+    (client, server): (&str, &str),
+) -> String {
+    let Some(step) = &explanation.decisive else {
+        let has_policies = !explanation.steps.is_empty();
+        let default_reason =
+            if has_policies { "no policy denies it" } else { "no policy selects either end" };
+        return exemption.unwrap_or(default_reason).into();
+    };
+    let traffic = match step.direction {
+        Direction::Egress => format!("egress from {client}"),
+        Direction::Ingress => format!("ingress to {server}"),
+    };
+    // Without its kind, a policy's name would read like a pod's.
+    let kind = if step.policy.kind == Kind::NetworkPolicy { "NetworkPolicy " } else { "" };
+    let policy = format!("{kind}{}", step.policy);
+    if step.replies_denied {
+        return format!(
+            "{policy} has doNotTrack and allows the connection, but no rule allows the replies: add one"
+        );
+    }
+    match (step.rule, explanation.verdict) {
+        (Some(rule), Verdict::Allow) if step.action == Some(Action::Pass) => {
+            format!(
+                "{policy}, rule {rule}, passes this {traffic} to the next tier, and no later tier denies it"
+            )
+        }
+        (Some(rule), Verdict::Allow) => format!("{policy}, rule {rule}, allows this {traffic}"),
+        (Some(rule), Verdict::Deny) => format!("{policy}, rule {rule}, denies this {traffic}"),
+        (None, _) => format!("{policy} restricts {traffic}, and no rule allows it"),
+    }
+}
+
+/// Returns whether the kernel or the proxy enforces the deciding step. The kernel does if the verdict is the same for
+/// all requests.
+fn enforcing_layer(world: &World, flow: &Flow, decisive: &compiler::Step) -> Layer {
+    let request_rules = || world.policy.rulebook().request_rules(flow, &Certificate::None).describe();
+    let is_per_request = decisive.direction == Direction::Ingress && !request_rules().is_empty();
+    if is_per_request { Layer::Proxy } else { Layer::Kernel }
+}
+
+/// Returns a hint if the connection is denied and request rules could not match, because there is no service mesh or no
+/// proxy.
+fn missing_proxy(world: &World, flow: &Flow, explanation: &compiler::Explanation) -> Option<&'static str> {
+    let needs_proxy = |step: &compiler::Step| {
+        step.needs_proxy && step.action.is_none() && step.direction == Direction::Ingress
+    };
+    let is_denied = explanation.verdict == Verdict::Deny && explanation.steps.iter().any(needs_proxy);
+    let pods = addresses::pods_at(world, flow.server);
+    if !is_denied || pods.is_empty() {
+        return None;
+    }
+    if !world.networks.has_service_mesh() {
+        return Some("layer 7 rules match nothing without serviceMesh: true in the ClusterNetwork");
+    }
+    let has_proxy = |pod: &EndpointId| {
+        let has_own = world.policy.engine().endpoint(pod).is_some_and(|endpoint| endpoint.has_proxy);
+        has_own || world.policy.rulebook().waypoint(pod).is_some()
+    };
+    let all_have_proxy = pods.iter().all(has_proxy);
+    (!all_have_proxy).then_some("layer 7 rules match nothing, because the pod has no proxy")
+}
+
+/// Returns a hint if the connection is denied and rules for service accounts could not match, because the client's
+/// service account is unknown.
+fn missing_account(world: &World, flow: &Flow, explanation: &compiler::Explanation) -> Option<&'static str> {
+    let is_unknown = |pod: &EndpointId| {
+        world.policy.engine().endpoint(pod).is_some_and(|endpoint| endpoint.account.is_none())
+    };
+    let needs_account = |step: &compiler::Step| {
+        let is_unmatched = step.action.is_none() && step.direction == Direction::Ingress;
+        is_unmatched && world.policy.rulebook().matches_service_accounts(&step.policy)
+    };
+    let is_missing = explanation.verdict == Verdict::Deny
+        && explanation.steps.iter().any(needs_account)
+        && addresses::pods_at(world, flow.client).iter().any(is_unknown);
+    is_missing.then_some(
+        "the client's service account is not known: apply its Pod object, with `serviceAccountName`",
+    )
+}
+
+fn report_step(world: &World, step: &compiler::Step) -> Step {
+    Step {
+        direction: step.direction,
+        verdict: match step.action {
+            Some(Action::Allow) => "allow",
+            Some(Action::Deny) => "deny",
+            Some(Action::Log) => "log",
+            Some(Action::Pass) => "pass",
+            None => "none",
+        }
+        .into(),
+        rule: rule_name(world, &step.policy, step.rule),
+        asks_http: step.needs_proxy,
+        mismatch: None,
+    }
+}

@@ -1,0 +1,107 @@
+//! The record of a packet's way through the stages of `explain`.
+
+use std::net::IpAddr;
+
+use tartan_api::explain::Explain;
+use tartan_model::{Direction, HostPort, NodeId, Verdict};
+use tartan_policy::explain::{Explanation, Flow};
+
+use super::path::PathReport;
+use crate::query::policies;
+
+/// What one stage has found.
+#[derive(Clone)]
+pub(super) enum Finding {
+    /// The destination is a Service. `backends` describes its pods, of which this trace follows one.
+    Service {
+        name: String,
+        backends: String,
+        port: u16,
+    },
+    /// The names match several interfaces, of whose connections this trace follows one.
+    Sample {
+        denied: usize,
+        count: usize,
+    },
+    /// A host port has translated the destination.
+    HostPort(HostPort),
+    /// The ends are in networks that are isolated from each other. No later stage runs.
+    Isolated(String),
+    /// The result of the client's egress policies, or of the server's ingress policies.
+    Policy(Explanation),
+    /// The client's node masquerades the connection with this address.
+    Masqueraded(IpAddr),
+    Path(PathReport),
+    /// A host endpoint's policies stop the packet on a node that would forward it.
+    NotForwarded(NodeId, Explanation),
+    /// A definite cause of packet loss. It says more than a problem that probes found on the path.
+    Obstacle(String),
+    /// Of several hints, the first is shown.
+    Hint(String),
+    /// The flow cache forwards the connection, if it works.
+    Cached,
+}
+
+#[derive(Clone)]
+pub(super) struct Trace {
+    pub(super) query: Explain,
+    /// The client's own address.
+    pub(super) from: IpAddr,
+    /// The connection after the translations so far.
+    pub(super) flow: Flow,
+    /// The connection as it was before its destination was translated.
+    pub(super) pre_dnat: Option<Flow>,
+    pub(super) findings: Vec<Finding>,
+}
+
+impl Trace {
+    pub(super) fn new(query: &Explain, (from, to): (IpAddr, IpAddr)) -> Trace {
+        Trace {
+            query: query.clone(),
+            from,
+            flow: Flow::from_query(query, from, to),
+            pre_dnat: None,
+            findings: Vec::new(),
+        }
+    }
+
+    pub(super) fn ends(&self) -> [IpAddr; 2] {
+        [self.from, self.flow.server]
+    }
+
+    pub(super) fn isolation(&self) -> Option<&String> {
+        self.findings
+            .iter()
+            .find_map(|finding| if let Finding::Isolated(reason) = finding { Some(reason) } else { None })
+    }
+
+    pub(super) fn path(&self) -> Option<&PathReport> {
+        self.findings
+            .iter()
+            .find_map(|finding| if let Finding::Path(path) = finding { Some(path) } else { None })
+    }
+
+    pub(super) fn problem(&self) -> Option<&String> {
+        let obstacle = self
+            .findings
+            .iter()
+            .find_map(|it| if let Finding::Obstacle(cause) = it { Some(cause) } else { None });
+        obstacle.or_else(|| self.path()?.problem.as_ref())
+    }
+
+    /// Returns the combined result of all policies that were evaluated.
+    pub(super) fn policies(&self) -> Explanation {
+        policies::combine(self.findings.iter().filter_map(|finding| match finding {
+            Finding::Policy(result) | Finding::NotForwarded(_, result) => Some(result.clone()),
+            _ => None,
+        }))
+    }
+
+    pub(super) fn is_denied(&self) -> bool {
+        self.isolation().is_some() || self.policies().verdict == Verdict::Deny
+    }
+
+    pub(super) fn is_denied_on_ingress(&self) -> bool {
+        self.is_denied() && self.policies().decisive.is_some_and(|step| step.direction == Direction::Ingress)
+    }
+}

@@ -1,0 +1,153 @@
+//! The ClusterNetwork settings that are stored under separate keys, because the oldest agents that can use the store
+//! would reject them.
+
+use serde::{Deserialize, Serialize};
+use tartan_model::{Encryption, Feature, Path};
+
+use super::{EgressToNode, FastPath, Network, NodeSourceAddress, Spec};
+
+/// The settings that were taken out of a ClusterNetwork. Each field has its own key in the store.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SeparateSettings {
+    pub egress_to_node: Option<EgressToNode>,
+    /// All separately stored settings except `egressToNode`.
+    pub transport: Option<ExtendedSettings>,
+}
+
+/// Defines [`ExtendedSettings`] from the table of settings that release 0.1.0 lacks.
+macro_rules! newer_settings {
+    ($($field:ident: $type:ty = Feature::$feature:ident,)*) => {
+        /// Separately stored settings. Agents ignore the keys that they do not know.
+        #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+        #[serde(default, rename_all = "camelCase")]
+        pub struct ExtendedSettings {
+            /// The complete `spec.paths`, if a path uses the sleeve (the userspace UDP tunnel).
+            #[serde(skip_serializing_if = "Option::is_none")]
+            pub paths: Option<Vec<Path>>,
+            /// `spec.encryption`, unless it is off.
+            #[serde(skip_serializing_if = "Option::is_none")]
+            pub encryption: Option<Encryption>,
+            $(
+                #[doc = concat!("[`Spec::", stringify!($field), "`].")]
+                #[serde(skip_serializing_if = "Option::is_none")]
+                pub $field: Option<$type>,
+            )*
+        }
+
+        impl SeparateSettings {
+            /// Takes the settings out of `spec` that agents of the generation `oldest` would reject.
+            pub fn take_from(spec: &mut Spec, oldest: u32) -> SeparateSettings {
+                // The pattern is exhaustive, so a new key of `Spec` does not compile until it has a row in the table.
+                let Spec {
+                    preset: _, pools: _, fabric: _, attachment: _, vxlan: _, bgp: _, masquerade: _, masquerade_exempt: _,
+                    mtu: _, policy: _, paths, encryption, egress_to_node, $($field,)*
+                } = spec;
+                let lacks = |feature: Feature| !feature.is_in(oldest);
+                let transport = ExtendedSettings {
+                    paths: paths.take_if(|all| all.iter().any(|path| path.properties().feature.is_some_and(&lacks))),
+                    encryption: encryption.take_if(|it| lacks(Feature::Encryption) && *it != Encryption::Off),
+                    $($field: $field.take_if(|_| lacks(Feature::$feature)),)*
+                };
+                *paths = paths.take().or_else(|| transport.kernel_paths());
+                SeparateSettings {
+                    egress_to_node: egress_to_node.take_if(|_| lacks(Feature::EgressToNode)),
+                    transport: (transport != ExtendedSettings::default()).then_some(transport),
+                }
+            }
+
+            /// Restores the settings to the `spec` that they were taken from.
+            pub fn put_into(self, spec: &mut Spec) {
+                spec.egress_to_node = self.egress_to_node.or(spec.egress_to_node);
+                let Some(transport) = self.transport else { return };
+                if transport.kernel_paths() == spec.paths {
+                    spec.paths = transport.paths;
+                }
+                spec.encryption = transport.encryption.or(spec.encryption);
+                $(spec.$field = transport.$field.or(spec.$field);)*
+            }
+        }
+
+        impl ExtendedSettings {
+            /// Applies these settings to the network. Keeps the network's paths if an agent of release 0.1.0 has
+            /// changed them since the settings were stored.
+            #[must_use]
+            pub fn complete(&self, network: Network) -> Network {
+                let paths = self.paths.clone().filter(|_| self.kernel_paths().is_none_or(|it| it == network.paths));
+                Network {
+                    paths: paths.unwrap_or(network.paths),
+                    encryption: self.encryption.unwrap_or(network.encryption),
+                    $($field: self.$field.unwrap_or(network.$field),)*
+                    ..network
+                }
+            }
+        }
+    };
+}
+
+newer_settings! {
+    service_mesh: bool = Feature::ServiceMesh,
+    fast_path: FastPath = Feature::FastPath,
+    flow_log: bool = Feature::FlowLog,
+    node_source_address: NodeSourceAddress = Feature::NodeSourceAddress,
+}
+
+impl ExtendedSettings {
+    /// Returns the paths that do not use the sleeve, or `None` if there are none.
+    fn kernel_paths(&self) -> Option<Vec<Path>> {
+        let paths = self.paths.iter().flatten().copied().filter(|path| path.properties().feature.is_none());
+        Some(paths.collect::<Vec<_>>()).filter(|paths| !paths.is_empty())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn spec(text: serde_json::Value) -> Spec {
+        serde_json::from_value(text).unwrap()
+    }
+
+    #[test]
+    fn settings_that_release_0_1_0_rejects_are_taken_out_and_put_back() {
+        let sleeve = json!(["vxlan", "sleeve"]);
+        for (written, rest) in [
+            (json!({"paths": sleeve, "encryption": "required"}), json!({"paths": ["vxlan"]})),
+            (json!({"paths": ["vxlan", "relay"]}), json!({"paths": ["vxlan"]})),
+            (json!({"paths": ["sleeve"]}), json!({})),
+            (json!({"encryption": "preferred", "egressToNode": "allow"}), json!({})),
+            (json!({"policy": true, "serviceMesh": true}), json!({"policy": true})),
+            (json!({"serviceMesh": false}), json!({})),
+            (json!({"fastPath": "auto", "flowLog": true}), json!({})),
+        ] {
+            let mut network = spec(written.clone());
+            let separate = SeparateSettings::take_from(&mut network, 0);
+            assert_eq!(network, spec(rest));
+            separate.put_into(&mut network);
+            assert_eq!(network, spec(written));
+        }
+        let mut network = spec(json!({"paths": sleeve}));
+        let separate = SeparateSettings::take_from(&mut network, 0);
+        network.paths = Some(vec![Path::Direct]);
+        separate.put_into(&mut network);
+        assert_eq!(network.paths, Some(vec![Path::Direct]), "a 0.1.0 agent has changed the paths");
+        let usual = json!({"paths": ["direct", "vxlan"], "encryption": "off"});
+        let mut network = spec(usual.clone());
+        assert_eq!(SeparateSettings::take_from(&mut network, 0), SeparateSettings::default());
+        assert_eq!(network, spec(usual));
+    }
+
+    #[test]
+    fn a_mesh_keeps_only_the_settings_that_its_first_release_reads() {
+        let old = json!({"paths": ["sleeve"], "encryption": "required", "egressToNode": "policy", "serviceMesh": true});
+        let new = json!({"fastPath": "auto", "flowLog": true, "nodeSourceAddress": "uplink"});
+        let mut all = old.as_object().unwrap().clone();
+        all.extend(new.as_object().unwrap().clone());
+        let mut network = spec(all.clone().into());
+        let separate = SeparateSettings::take_from(&mut network, Feature::Mesh.generation());
+        assert_eq!((&network, json!(separate.transport)), (&spec(old), new));
+        separate.put_into(&mut network);
+        assert_eq!(network, spec(all.into()));
+    }
+}

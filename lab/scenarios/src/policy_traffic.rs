@@ -1,0 +1,50 @@
+//! Tests policies with real packets: places listen on a set of ports, and questions try to reach them.
+
+mod listeners;
+mod messages;
+pub mod questions;
+
+use std::net::IpAddr;
+use std::os::fd::OwnedFd;
+
+use tartan_model::Family;
+use tartan_oracle::cases::world::{self, NODES};
+
+pub use listeners::Listeners;
+
+/// A pod, node or outside host that sends and receives test traffic.
+pub struct Place {
+    /// The name that test cases use.
+    pub name: String,
+    pub netns: OwnedFd,
+    /// The addresses that it listens on: IPv4 and then IPv6, or one address for all test cases.
+    pub addresses: Vec<IpAddr>,
+    /// The source addresses that pods on other nodes see, in the same order. A node uses its tunnel address.
+    pub known_as: Vec<IpAddr>,
+}
+
+impl Place {
+    pub fn address(&self, family: Family) -> IpAddr {
+        of_family(&self.addresses, family)
+    }
+
+    pub fn known_as(&self, family: Family) -> IpAddr {
+        of_family(&self.known_as, family)
+    }
+
+    pub fn is_pod(&self) -> bool {
+        self.name.contains('/')
+    }
+
+    /// Returns the node that it is or runs on, or `None` for an outside host.
+    pub fn node(&self) -> Option<&'static str> {
+        match self.name.split_once('/') {
+            Some((_, pod)) => Some(world::node_of(pod)),
+            None => NODES.into_iter().find(|node| self.name == format!("node:{node}")),
+        }
+    }
+}
+
+fn of_family(addresses: &[IpAddr], family: Family) -> IpAddr {
+    *addresses.get(usize::from(family == Family::Ipv6)).unwrap_or(&addresses[0])
+}

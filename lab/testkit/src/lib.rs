@@ -1,0 +1,15 @@
+//! What the tests of several crates share.
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    reason = "test code reports failures by panicking"
+)]
+
+pub mod api_server;
+pub mod authz_client;
+pub mod store_suite;
+mod wait;
+
+pub use wait::{holds_within, wait_until, wait_until_traced};

@@ -17,7 +17,13 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     let stop = Stop::on_signals()?;
     let at_once = std::thread::available_parallelism()?.get();
     let accept = |part| {
-        let selection = Selection { part, files: &[], at_once, golden: Golden::Accept };
+        let selection = Selection {
+            part,
+            filter: &testing::Filter::default(),
+            forbids_skips: false,
+            at_once,
+            golden: Golden::Accept,
+        };
         testing::run(root, &selection, &stop, &mut Tally::default())
     };
     let units = accept(Part::Unit);

@@ -1,6 +1,7 @@
 //! Debian packages: which are missing, and installing them.
 
 use std::collections::BTreeSet;
+use std::io::IsTerminal;
 use std::path::Path;
 use std::process::Stdio;
 
@@ -66,6 +67,13 @@ fn install(missing: &[&str]) -> Result<()> {
         bail!(
             "missing Debian packages: {wanted}\n  as root: apt-get install --no-install-recommends {wanted}"
         );
+    }
+    if std::io::stdin().is_terminal() {
+        eprint!("Install the missing Debian packages {wanted}? [Y/n] ");
+        let answer = std::io::stdin().lines().next().transpose()?.unwrap_or_else(|| "n".into());
+        if !["", "y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
+            bail!("missing Debian packages: {wanted}");
+        }
     }
     println!("installing missing Debian packages: {wanted}");
     // A source that cannot be reached need not be the one we install from: let the install decide.

@@ -8,7 +8,6 @@ use anyhow::{Context, Result, ensure};
 use cargo_metadata::{Metadata, MetadataCommand};
 use clap::Subcommand;
 
-use crate::testing::{Choice, Part};
 use crate::{debian, image, machine, run};
 
 const EXAMPLES: &str = "\
@@ -82,11 +81,13 @@ pub(crate) fn run(root: &Path, verb: &Verb) -> Result<()> {
 /// Brings up the cluster that tests share, unless none of the tests in these files needs it; runs the tests, and takes it down.
 ///
 /// # Errors
-/// When there is no such file, the cluster does not come up, a test fails, or something of the cluster is left.
-pub(crate) fn with_cluster(root: &Path, files: &[String], tests: impl FnOnce() -> Result<()>) -> Result<()> {
-    let choice = Choice::of(&metadata(root)?, Part::Kubernetes, files)?;
-    let need_it = |programs: BTreeSet<&str>| SHARING.iter().any(|program| programs.contains(program));
-    let is_needed = choice.programs().is_none_or(need_it);
+/// When the cluster does not come up, a test fails, or something of the cluster is left.
+pub(crate) fn with_cluster(
+    root: &Path,
+    programs: &BTreeSet<String>,
+    tests: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    let is_needed = SHARING.iter().any(|program| programs.contains(*program));
     // Nodes run these programs.
     run::shown(&mut run::cargo(root, &BUILD))?;
     if !prepare(root)? || !is_needed {
@@ -97,6 +98,11 @@ pub(crate) fn with_cluster(root: &Path, files: &[String], tests: impl FnOnce() -
         run::shown(program(root)?.args(["up", "--name", &name, "--family", "dual", "--preset", "canal"]));
     let tested = up.and_then(|()| tests());
     tested.and(run::shown(program(root)?.args(["down", "--name", &name])))
+}
+
+/// Downloads Kubernetes into its cache.
+pub(crate) fn fetch(root: &Path) -> Result<()> {
+    run(root, &Verb::Fetch)
 }
 
 /// Downloads and builds what clusters need. Returns false if micromamba is missing, in which case their tests are skipped.

@@ -26,6 +26,7 @@ mod testing;
 mod tidy;
 mod try_lab;
 mod web;
+mod workflows;
 
 use std::path::PathBuf;
 use std::process::ExitCode;

@@ -1,20 +1,23 @@
-//! `cargo xtask test`: everything CI runs, in one order, stopping at the first failure.
+//! `cargo xtask test`: everything CI runs, in one order.
 
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use clap::{Args, ValueEnum};
 
 use crate::crates::Crates;
 use crate::stop::Stop;
-use crate::testing::{self, Golden, Part, Selection, Tally};
-use crate::{debian, deny, envoy, kubernetes, machine, run, tidy, web};
+use crate::testing::{self, Filter, Golden, Part, Selection, Tally};
+use crate::{debian, deny, envoy, kernels, kubernetes, machine, releases, run, tidy, web, workflows};
 
 const EXAMPLES: &str = "\
 Examples:
   cargo xtask test                              everything, as CI does
+  cargo xtask test --all                        the same after filling every cache; avoidable skips fail
+  cargo xtask test host_port                    the tests whose name contains host_port
+  cargo xtask test --changed                    the tests of the packages that you changed
   cargo xtask test --list                       the steps and what each one runs
   cargo xtask test --only clippy --only unit    two of them
   cargo xtask test --only scenarios --test cni  the scenarios of one file";
@@ -28,9 +31,11 @@ pub(crate) struct Options {
     /// List the steps and do nothing.
     #[arg(long)]
     list: bool,
-    /// Run only the tests of this file in a folder `tests/` (may be given several times).
-    #[arg(long, value_name = "NAME")]
-    test: Vec<String>,
+    /// Fill every cache first, and fail on a skipped test unless the kernel forces the skip.
+    #[arg(long)]
+    all: bool,
+    #[command(flatten)]
+    filter: Filter,
     /// How many scenarios run at once, and half as many that mostly wait; without it, two more than there are cores.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     labs: Option<u16>,
@@ -43,8 +48,10 @@ pub(crate) enum Step {
     Tidy,
     Deny,
     Web,
+    Workflows,
     Build,
     Clippy,
+    Caches,
     Unit,
     Scenarios,
     Kubernetes,
@@ -63,8 +70,10 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<ExitCode> {
         list();
         return Ok(ExitCode::SUCCESS);
     }
-    let steps = chosen(&options.only);
-    for step in [Step::Scenarios, Step::Kubernetes].into_iter().filter(|step| steps.contains(step)) {
+    let steps = chosen(options);
+    for step in
+        [Step::Caches, Step::Scenarios, Step::Kubernetes].into_iter().filter(|step| steps.contains(step))
+    {
         machine::require_root(&format!("the step `{}`", step.name()))?;
     }
     let stop = Stop::on_signals()?;
@@ -75,9 +84,9 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<ExitCode> {
         stop,
         cores,
         labs,
-        is_whole: options.only.is_empty() && options.test.is_empty(),
+        is_whole: options.only.is_empty() && options.filter.is_empty(),
         crates: Crates::restore(root)?,
-        files: &options.test,
+        options,
         is_linted: false,
         tally: Tally::default(),
     };
@@ -94,6 +103,10 @@ impl Step {
             Step::Tidy => "lints for the workspace (cargo xtask tidy)",
             Step::Deny => "cargo deny check bans licenses sources",
             Step::Web => "tsc --strict --checkJs and ESLint on the page of `tartan ui`",
+            Step::Workflows => "actionlint on the GitHub workflow",
+            Step::Caches => {
+                "with --all: earlier releases, Debian's kernels and runtimes, Envoy and Kubernetes (root)"
+            }
             Step::Build => "cargo build --workspace --bins --tests",
             Step::Unit => "the tests of all packages but tartan-scenarios and tartan-kubernetes",
             Step::Scenarios => "the tests of tartan-scenarios: labs in network namespaces (root)",
@@ -112,8 +125,15 @@ fn list() {
     }
 }
 
-fn chosen(only: &[Step]) -> Vec<Step> {
-    let wanted = |step: &Step| only.is_empty() || only.contains(step);
+/// Without `--only`, a filter selects the steps that run tests.
+fn chosen(options: &Options) -> Vec<Step> {
+    let wanted = |step: &Step| match step {
+        Step::Caches if options.all => true,
+        _ if !options.only.is_empty() => options.only.contains(step),
+        Step::Caches => false,
+        Step::Unit | Step::Scenarios | Step::Kubernetes => true,
+        _ => options.filter.is_empty(),
+    };
     Step::value_variants().iter().copied().filter(wanted).collect()
 }
 
@@ -126,7 +146,7 @@ struct Run<'a> {
     /// Whether it runs every step with every test.
     is_whole: bool,
     crates: Crates<'a>,
-    files: &'a [String],
+    options: &'a Options,
     /// Whether the build has already run clippy on every target, without a warning.
     is_linted: bool,
     tally: Tally,
@@ -135,15 +155,29 @@ struct Run<'a> {
 impl Run<'_> {
     fn steps(mut self, steps: &[Step]) -> ExitCode {
         let begin = Instant::now();
-        let failure = steps.iter().find_map(|&step| self.timed(step).err().map(|error| (step, error)));
+        let mut failures = Vec::new();
+        for &step in steps {
+            let Err(error) = self.timed(step) else { continue };
+            failures.push(format!(
+                "FAILED in step `{0}`: {error:#}\n  again: cargo xtask test --only {0}",
+                step.name()
+            ));
+            // Later steps need the results of these two.
+            if matches!(step, Step::Packages | Step::Build) || self.stop.is_requested() {
+                break;
+            }
+        }
+        if failures.is_empty() && !self.options.filter.is_empty() && self.tally == Tally::default() {
+            failures.push("FAILED: no test matches the filter".into());
+        }
         println!("\ntotal: {}", run::spoken(begin.elapsed()));
-        if let Some((step, error)) = &failure {
-            println!("FAILED in step `{0}`: {error:#}\n  again: cargo xtask test --only {0}", step.name());
-            // A build that fails has no tests to count; the sum must not look green.
+        for failure in &failures {
+            println!("{failure}");
+            // A failed lint or build has no tests to count, but the sum must not look green.
             self.tally.failed = self.tally.failed.max(1);
         }
         println!("{}{}", self.tally.reasons(), self.tally);
-        if failure.is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+        if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
     }
 
     fn timed(&mut self, step: Step) -> Result<()> {
@@ -171,16 +205,32 @@ impl Run<'_> {
             Step::Web => web::run(self.root),
             Step::Build => self.build(),
             Step::Unit => self.tests(Part::Unit, self.cores + MORE),
+            Step::Workflows => self.workflows(),
+            Step::Caches => fill_caches(self.root),
             Step::Scenarios => {
                 envoy::run(self.root)?;
                 self.tests(Part::Scenarios, self.labs)
             }
             Step::Kubernetes => {
+                let programs = testing::programs(self.root, Part::Kubernetes, &self.options.filter)?;
+                if programs.is_empty() {
+                    return Ok(());
+                }
                 // Those without kubelets mostly wait, but an API server's start takes a core.
-                let (root, files, at_once) = (self.root, self.files, self.cores + 1);
-                kubernetes::with_cluster(root, files, || self.tests(Part::Kubernetes, at_once))
+                let at_once = self.cores + 1;
+                kubernetes::with_cluster(self.root, &programs, || self.tests(Part::Kubernetes, at_once))
             }
         }
+    }
+
+    fn workflows(&mut self) -> Result<()> {
+        const MISSING: &str =
+            "the workflow is not checked, because neither actionlint nor micromamba is in PATH";
+        if !workflows::check(self.root)? {
+            ensure!(!self.options.all, MISSING);
+            self.tally.skip(MISSING);
+        }
+        Ok(())
     }
 
     /// Builds programs and tests by one command, so that both cores have work while a large crate is parsed or a program is
@@ -199,9 +249,22 @@ impl Run<'_> {
     }
 
     fn tests(&mut self, part: Part, at_once: usize) -> Result<()> {
-        let selection = Selection { part, files: self.files, at_once, golden: Golden::Check };
+        let selection = Selection {
+            part,
+            filter: &self.options.filter,
+            forbids_skips: self.options.all,
+            at_once,
+            golden: Golden::Check,
+        };
         testing::run(self.root, &selection, &self.stop, &mut self.tally)
     }
+}
+
+fn fill_caches(root: &Path) -> Result<()> {
+    releases::run(root)?;
+    kernels::run(root)?;
+    envoy::run(root)?;
+    kubernetes::fetch(root)
 }
 
 fn packages(root: &Path) -> Result<()> {
@@ -218,10 +281,21 @@ fn packages(root: &Path) -> Result<()> {
 mod tests {
     use super::*;
 
+    fn steps(arguments: &str) -> Vec<Step> {
+        let command = Options::augment_args(clap::Command::new("test").no_binary_name(true));
+        let matches = command.get_matches_from(arguments.split_whitespace());
+        chosen(&clap::FromArgMatches::from_arg_matches(&matches).unwrap())
+    }
+
     #[test]
     fn steps_keep_the_order_of_ci() {
-        assert_eq!(chosen(&[Step::Unit, Step::Format]), [Step::Format, Step::Unit]);
-        assert_eq!(chosen(&[]), Step::value_variants());
+        assert_eq!(steps("--only unit --only format"), [Step::Format, Step::Unit]);
+        assert_eq!(steps("--all"), Step::value_variants());
+        assert_eq!(
+            steps(""),
+            Vec::from_iter(steps("--all").into_iter().filter(|step| *step != Step::Caches))
+        );
+        assert_eq!(steps("host_port"), [Step::Unit, Step::Scenarios, Step::Kubernetes]);
     }
 
     #[test]

@@ -1,12 +1,14 @@
 //! Running the workspace's tests: a process for each, several at once, each with a time limit.
 
 mod choice;
+mod filter;
 mod leftovers;
 mod process;
 mod report;
 mod runner;
 mod suite;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -15,7 +17,7 @@ use anyhow::{Result, bail};
 use crate::lock::Lock;
 use crate::stop::Stop;
 use crate::{machine, run as start};
-pub(crate) use choice::Choice;
+pub(crate) use filter::Filter;
 use process::Limits;
 use report::Report;
 pub(crate) use report::{SKIPPED, Tally};
@@ -50,8 +52,9 @@ impl Part {
 /// Which tests to run, and how.
 pub(crate) struct Selection<'a> {
     pub(crate) part: Part,
-    /// Only the tests of files with these names; all of them if there is none.
-    pub(crate) files: &'a [String],
+    pub(crate) filter: &'a Filter,
+    /// Makes a skipped test fail, unless the kernel forces the skip.
+    pub(crate) forbids_skips: bool,
     /// How many tests run at once, apart from those that need the machine alone.
     pub(crate) at_once: usize,
     /// What insta does with a golden text that differs.
@@ -67,17 +70,26 @@ pub(crate) enum Golden {
     Accept,
 }
 
+/// Builds the selected tests, and returns the names of the programs that have any.
+pub(crate) fn programs(root: &Path, part: Part, filter: &Filter) -> Result<BTreeSet<String>> {
+    let Split { alone, waiting, busy } = Suite::build(root, part, filter)?.split()?;
+    Ok(alone.into_iter().flatten().chain(waiting).chain(busy).map(|test| test.target).collect())
+}
+
 /// Builds the selected tests, runs all of them and adds the result to `tally`.
 ///
 /// # Errors
 /// When the build fails, a test fails, or a signal stops the run.
 pub(crate) fn run(root: &Path, selection: &Selection<'_>, stop: &Stop, tally: &mut Tally) -> Result<()> {
-    let suite = Suite::build(root, selection.part, selection.files)?;
+    let suite = Suite::build(root, selection.part, selection.filter)?;
     let tests = suite.split()?;
     if machine::is_root()? {
         keep_namespace_folder(root)?;
     }
-    let report = Report::new(tests.alone.iter().chain([&tests.waiting, &tests.busy]).map(Vec::len).sum());
+    let report = Report::new(
+        tests.alone.iter().chain([&tests.waiting, &tests.busy]).map(Vec::len).sum(),
+        selection.forbids_skips,
+    );
     let runner = Runner { root, limits: LIMITS, golden: selection.golden, stop, report: &report };
     let outcome = run_all(&runner, &tests, selection.at_once);
     let result = report.finish();

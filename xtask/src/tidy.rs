@@ -4,6 +4,7 @@
 
 mod agent;
 mod code;
+mod cycles;
 mod layers;
 mod read;
 mod sources;
@@ -37,7 +38,7 @@ pub(crate) fn run(root: &Path) -> Result<()> {
 }
 
 fn breaches(workspace: &Workspace) -> Vec<Breach> {
-    let mut found: Vec<Breach> = [layers::LINTS, sources::LINTS, agent::LINTS]
+    let mut found: Vec<Breach> = [layers::LINTS, sources::LINTS, agent::LINTS, cycles::LINTS]
         .concat()
         .iter()
         .flat_map(|lint| lint(workspace))

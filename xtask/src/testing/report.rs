@@ -10,6 +10,8 @@ use crate::run;
 
 /// A test that lacks something slow to make prints this and the reason, and returns.
 pub(crate) const SKIPPED: &str = "SKIPPED: ";
+/// How the reason for a skip starts if the running kernel lacks what the test needs.
+const FORCED_BY_KERNEL: &str = "this kernel";
 /// How many lines of a failed test's output are shown.
 const SHOWN_LINES: usize = 200;
 
@@ -40,6 +42,10 @@ impl Tally {
         self.skipped.iter().map(line).collect()
     }
 
+    pub(crate) fn skip(&mut self, reason: &str) {
+        *self.skipped.entry(reason.to_owned()).or_default() += 1;
+    }
+
     fn skipped(&self) -> u64 {
         self.skipped.values().sum()
     }
@@ -59,9 +65,21 @@ enum Outcome {
     Failed(String),
 }
 
+impl Outcome {
+    fn without_avoidable_skip(self) -> Outcome {
+        match self {
+            Outcome::Skipped(reason) if !reason.starts_with(FORCED_BY_KERNEL) => {
+                Outcome::Failed(format!("skipped in spite of --all: {reason}"))
+            }
+            other => other,
+        }
+    }
+}
+
 /// Collects and prints the results while tests run on several threads.
 pub(crate) struct Report {
     expected: usize,
+    forbids_skips: bool,
     progress: Mutex<Progress>,
 }
 
@@ -73,15 +91,16 @@ struct Progress {
 
 impl Report {
     /// A report on so many tests.
-    pub(crate) fn new(expected: usize) -> Report {
+    pub(crate) fn new(expected: usize, forbids_skips: bool) -> Report {
         println!("{expected} tests");
-        Report { expected, progress: Mutex::default() }
+        Report { expected, forbids_skips, progress: Mutex::default() }
     }
 
     /// Prints a test's line, and its output if it failed.
     pub(crate) fn record(&self, test: &Test, ended: &Ended) {
         // A test that was stopped with the whole run has no result.
         let Some(outcome) = judge(ended) else { return };
+        let outcome = if self.forbids_skips { outcome.without_avoidable_skip() } else { outcome };
         let name = test.full_name();
         let took = run::spoken(ended.took);
         self.change(|progress| match &outcome {
@@ -90,7 +109,7 @@ impl Report {
                 println!("ok      {took:>12}  {name}");
             }
             Outcome::Skipped(reason) => {
-                *progress.tally.skipped.entry(reason.clone()).or_default() += 1;
+                progress.tally.skip(reason);
                 println!("skipped {took:>12}  {name}: {reason}");
             }
             Outcome::Failed(reason) => {
@@ -188,6 +207,13 @@ mod tests {
         assert!(matches!(judge(&ended(exit(101), "SKIPPED: x")), Some(Outcome::Failed(_))));
         assert!(matches!(judge(&ended(Cause::Limit, "")), Some(Outcome::Failed(_))));
         assert_eq!(judge(&ended(Cause::Stopped, "")), None);
+    }
+
+    #[test]
+    fn with_all_only_the_kernel_may_cause_a_skip() {
+        let outcome = |reason: &str| Outcome::Skipped(reason.into()).without_avoidable_skip();
+        assert!(matches!(outcome("this kernel has no module openvswitch"), Outcome::Skipped(_)));
+        assert!(matches!(outcome("no kernel of Debian 12 in the cache"), Outcome::Failed(_)));
     }
 
     #[test]

@@ -8,8 +8,8 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, bail};
 use cargo_metadata::{Artifact, Message, Metadata, MetadataCommand, PackageId};
 
-use super::Part;
 use super::choice::Choice;
+use super::{Filter, Part};
 use crate::run;
 
 /// Every test of the selected packages.
@@ -22,6 +22,8 @@ pub(crate) struct Suite {
     waiting: Vec<String>,
     /// Those that are run.
     choice: Choice,
+    /// The full names of the tests that the filter by name rejects.
+    filtered_out: BTreeSet<String>,
 }
 
 /// The chosen tests by how they run.
@@ -85,12 +87,13 @@ impl Suite {
     ///
     /// # Errors
     /// When there is no such file, the build fails or a program cannot be asked.
-    pub(crate) fn build(root: &Path, part: Part, files: &[String]) -> Result<Suite> {
+    pub(crate) fn build(root: &Path, part: Part, filter: &Filter) -> Result<Suite> {
         let metadata = MetadataCommand::new().manifest_path(root.join("Cargo.toml")).no_deps().exec();
         let metadata = metadata.context("cargo metadata failed")?;
-        let choice = Choice::of(&metadata, part, files)?;
+        let choice = Choice::of(&metadata, part, &filter.files)?;
         let mut programs = build_programs(root, &choice, &metadata)?;
-        programs.retain(|program| Part::of(&program.package) == part);
+        let packages = filter.packages(root, &metadata)?;
+        programs.retain(|program| Part::of(&program.package) == part && packages.contains(&program.package));
         let mut suite = Suite { choice, ..Suite::default() };
         let selected: BTreeSet<&str> = programs.iter().map(|program| program.package.as_str()).collect();
         for package in metadata.packages.iter().filter(|package| selected.contains(package.name.as_str())) {
@@ -107,6 +110,8 @@ impl Suite {
         for program in &programs {
             suite.tests.extend(program.tests()?);
         }
+        let names = suite.tests.iter().map(Test::full_name);
+        suite.filtered_out = names.filter(|name| !filter.matches_name(name)).collect();
         Ok(suite)
     }
 
@@ -132,7 +137,7 @@ impl Suite {
             bail!("[package.metadata.tests]: there is no test {entry:?}; correct the entry");
         }
         let (mut alone, mut others) = (Vec::new(), self.tests);
-        others.retain(|test| self.choice.has(test));
+        others.retain(|test| self.choice.has(test) && !self.filtered_out.contains(&test.full_name()));
         for entries in &self.alone {
             let is_named = |test: &Test| entries.iter().any(|entry| matches(entry, test));
             let (named, rest): (Vec<Test>, Vec<Test>) = others.into_iter().partition(is_named);
@@ -236,7 +241,7 @@ mod tests {
         let tests = vec![test("a", "one"), test("a", "one_more"), test("b", "m::two")];
         let owned = |entries: &[&str]| entries.iter().map(|entry| (*entry).to_owned()).collect();
         let alone = alone.iter().map(|entries| owned(entries)).collect();
-        Suite { tests, alone, waiting: owned(waiting), choice }
+        Suite { filtered_out: BTreeSet::new(), tests, alone, waiting: owned(waiting), choice }
     }
 
     fn names(tests: &[Test]) -> Vec<String> {

@@ -1,0 +1,57 @@
+name: Test
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: true
+
+env:
+  CARGO_INCREMENTAL: "0"
+
+jobs:
+  quick:
+    name: Lints and unit tests
+    if: github.event_name == 'push' || github.event_name == 'pull_request'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    container: &container
+      # This pins the toolchain. Tests create network namespaces and load BPF programs.
+      image: rust:1.95.0-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v4
+      - &micromamba
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - &components
+        run: rustup component add rustfmt clippy
+      - run: >-
+          cargo xtask test --only packages --only format --only tidy --only deny --only web --only workflows
+          --only build --only clippy --only unit
+
+  full:
+    name: All tests
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    container: *container
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # Upgrade tests build earlier commits.
+          fetch-depth: 0
+      - *micromamba
+      - *components
+      - run: git config --global --add safe.directory '*'
+      - run: cargo xtask test --all

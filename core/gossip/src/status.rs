@@ -18,7 +18,7 @@ const MAX_NAMES: usize = 3;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Note {
     pub code: Code,
-    /// What is wrong, and what to do.
+    /// A description of the problem and its remedy.
     pub message: String,
 }
 

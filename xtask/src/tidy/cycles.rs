@@ -1,7 +1,7 @@
 //! Lint against import cycles between the files of a crate.
 //!
 //! A file imports another if it names a path that leads into it. Re-exports are followed to the file that defines the item,
-//! except those of the crate's root: they are the vocabulary that all files share. Tests do not count.
+//! except for names that the crate's root exports, which any file may use. Tests do not count.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -19,7 +19,7 @@ pub struct Set {
     pub size: Option<u32>,
 }
 
-/// What a set stores for each key.
+/// The kind of value that a set stores for each key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Data {
     None,

@@ -259,7 +259,7 @@ pub(crate) trait Rows {
     const BRIEF: &[&str] = &[];
     /// The columns that a terminal shows below their row.
     const NOTES: &[&str] = &[];
-    /// What there are no rows of.
+    /// The plural noun for the message about an empty table, as in "no pods".
     const PLURAL: &str;
     /// The cells.
     fn cells(&self) -> Vec<String>;

@@ -14,7 +14,7 @@ use crate::cluster::{BarrierAck, BarrierId, Unconfirmed};
 
 /// Key prefix of `apply --wait` requests (barriers). The key is `wait/ID-NUMBER`, and the value is the answers' prefix.
 pub(super) const WAITS: &str = "wait/";
-/// Key prefix of answers to a barrier from release 0.1.0, which has no value. Each agent writes `heard/ID-NUMBER/ID`.
+/// Key prefix of answers to a release 0.1.0 barrier (one with an empty value). Each agent writes `heard/ID-NUMBER/ID`.
 pub(super) const ANSWERS: &str = "heard/";
 /// Key prefix of answers to newer barriers. Watches on the whole store exclude it, because N answers sent to N agents
 /// would be N² events.

@@ -71,10 +71,9 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let steps = chosen(options);
-    for step in
-        [Step::Caches, Step::Scenarios, Step::Kubernetes].into_iter().filter(|step| steps.contains(step))
-    {
-        machine::require_root(&format!("the step `{}`", step.name()))?;
+    // With a filter, only the build shows whether these steps have tests.
+    if options.filter.is_empty() {
+        steps.iter().try_for_each(|step| step.check_privileges())?;
     }
     let stop = Stop::on_signals()?;
     let cores = std::thread::available_parallelism()?.get();
@@ -114,6 +113,15 @@ impl Step {
         }
     }
 
+    fn check_privileges(self) -> Result<()> {
+        match self {
+            Step::Caches | Step::Scenarios | Step::Kubernetes => {
+                machine::require_root(&format!("the step `{}`", self.name()))
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn name(self) -> String {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
@@ -125,13 +133,13 @@ fn list() {
     }
 }
 
-/// Without `--only`, a filter selects the steps that run tests.
+/// Without `--only`, a filter selects the steps that build and run tests.
 fn chosen(options: &Options) -> Vec<Step> {
     let wanted = |step: &Step| match step {
         Step::Caches if options.all => true,
         _ if !options.only.is_empty() => options.only.contains(step),
         Step::Caches => false,
-        Step::Unit | Step::Scenarios | Step::Kubernetes => true,
+        Step::Packages | Step::Build | Step::Unit | Step::Scenarios | Step::Kubernetes => true,
         _ => options.filter.is_empty(),
     };
     Step::value_variants().iter().copied().filter(wanted).collect()
@@ -159,15 +167,16 @@ impl Run<'_> {
         for &step in steps {
             let Err(error) = self.timed(step) else { continue };
             failures.push(format!(
-                "FAILED in step `{0}`: {error:#}\n  again: cargo xtask test --only {0}",
-                step.name()
+                "FAILED in step `{0}`: {error:#}\n  again: cargo xtask test --only {0}{1}",
+                step.name(),
+                if self.options.all { " --all" } else { "" }
             ));
-            // Later steps need the results of these two.
-            if matches!(step, Step::Packages | Step::Build) || self.stop.is_requested() {
+            // Later steps need the results of these.
+            if matches!(step, Step::Packages | Step::Build | Step::Caches) || self.stop.is_requested() {
                 break;
             }
         }
-        if failures.is_empty() && !self.options.filter.is_empty() && self.tally == Tally::default() {
+        if failures.is_empty() && !self.options.filter.names.is_empty() && self.tally == Tally::default() {
             failures.push("FAILED: no test matches the filter".into());
         }
         println!("\ntotal: {}", run::spoken(begin.elapsed()));
@@ -182,6 +191,7 @@ impl Run<'_> {
 
     fn timed(&mut self, step: Step) -> Result<()> {
         println!("\n=== {}: {}", step.name(), step.purpose());
+        ensure!(!self.stop.is_requested(), "stopped by a signal");
         let begin = Instant::now();
         let result = self.step(step);
         let word = if result.is_ok() { "ok" } else { "FAILED" };
@@ -206,21 +216,30 @@ impl Run<'_> {
             Step::Build => self.build(),
             Step::Unit => self.tests(Part::Unit, self.cores + MORE),
             Step::Workflows => self.workflows(),
-            Step::Caches => fill_caches(self.root),
-            Step::Scenarios => {
-                envoy::run(self.root)?;
-                self.tests(Part::Scenarios, self.labs)
-            }
-            Step::Kubernetes => {
-                let programs = testing::programs(self.root, Part::Kubernetes, &self.options.filter)?;
-                if programs.is_empty() {
-                    return Ok(());
-                }
-                // Those without kubelets mostly wait, but an API server's start takes a core.
-                let at_once = self.cores + 1;
-                kubernetes::with_cluster(self.root, &programs, || self.tests(Part::Kubernetes, at_once))
-            }
+            Step::Caches => step.check_privileges().and_then(|()| fill_caches(self.root)),
+            Step::Scenarios => self.in_labs(step, Part::Scenarios),
+            Step::Kubernetes => self.in_labs(step, Part::Kubernetes),
         }
+    }
+
+    /// Runs tests that need root and downloads, if the filter selects any.
+    fn in_labs(&mut self, step: Step, part: Part) -> Result<()> {
+        let programs = testing::programs(self.root, part, &self.options.filter)?;
+        if programs.is_empty() {
+            return Ok(());
+        }
+        step.check_privileges()?;
+        if part == Part::Scenarios {
+            // `cargo test --test FILE` does not build the programs of other packages.
+            if !self.options.filter.files.is_empty() {
+                self.build()?;
+            }
+            envoy::run(self.root)?;
+            return self.tests(part, self.labs);
+        }
+        // Tests without kubelets mostly wait, but an API server's start takes a core.
+        let at_once = self.cores + 1;
+        kubernetes::with_cluster(self.root, &programs, || self.tests(part, at_once))
     }
 
     fn workflows(&mut self) -> Result<()> {
@@ -260,11 +279,12 @@ impl Run<'_> {
     }
 }
 
+/// Downloads come first, because they are more likely to fail than the long builds.
 fn fill_caches(root: &Path) -> Result<()> {
-    releases::run(root)?;
-    kernels::run(root)?;
     envoy::run(root)?;
-    kubernetes::fetch(root)
+    kubernetes::fetch(root)?;
+    kernels::run(root)?;
+    releases::run(root)
 }
 
 fn packages(root: &Path) -> Result<()> {
@@ -295,7 +315,10 @@ mod tests {
             steps(""),
             Vec::from_iter(steps("--all").into_iter().filter(|step| *step != Step::Caches))
         );
-        assert_eq!(steps("host_port"), [Step::Unit, Step::Scenarios, Step::Kubernetes]);
+        assert_eq!(
+            steps("host_port"),
+            [Step::Packages, Step::Build, Step::Unit, Step::Scenarios, Step::Kubernetes]
+        );
     }
 
     #[test]

@@ -160,7 +160,7 @@ fn what_may_not_be_written_is_refused() {
         })
     };
     if !geteuid().is_root() {
-        eprintln!("skipped: only root can become another user");
+        eprintln!("SKIPPED: only root can become another user");
         return;
     }
     let closed = as_nobody(&place.folder.path().join("sub/tartan.db"));

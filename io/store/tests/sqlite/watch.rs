@@ -78,7 +78,7 @@ fn all_names_of_one_file_wake_each_other() {
 #[test]
 fn a_writer_in_another_network_namespace_wakes_us() {
     if !geteuid().is_root() {
-        eprintln!("skipped: only root makes network namespaces");
+        eprintln!("SKIPPED: only root makes network namespaces");
         return;
     }
     let place = Place::new();

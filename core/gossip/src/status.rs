@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use tartan_model::{Code, NodeId, NodeName};
+use tartan_model::{Code, Names, NodeId, NodeName};
 
 use crate::life::{Life, Peer};
 use crate::members::MemberState;
@@ -149,12 +149,10 @@ impl Mesh {
 
 /// What to do about nodes that do not answer.
 fn advice(missing: &[&Life]) -> String {
-    let names: Vec<&str> = missing.iter().take(MAX_NAMES).map(|life| life.name.as_str()).collect();
-    let (first, names) = (names.first().copied().unwrap_or_default(), names.join(", "));
-    let more = missing.len().saturating_sub(MAX_NAMES);
-    let others = if more == 0 { String::new() } else { format!(" and {more} more") };
+    let names = Names::first(MAX_NAMES, missing.iter().map(|life| &life.name));
+    let first = missing.first().map(|life| life.name.as_str()).unwrap_or_default();
     let verb = if missing.len() == 1 { "has" } else { "have" };
     let remedy =
         "start its agent, or make it reachable from this node; only if its machine is permanently gone";
-    format!("{names}{others} {verb} not answered; {remedy}: tartan mesh forget {first}")
+    format!("{names} {verb} not answered; {remedy}: tartan mesh forget {first}")
 }

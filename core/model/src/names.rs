@@ -1,11 +1,11 @@
-//! Names for people, as far as they are few.
+//! Lists of names in messages, which end in "and N more" if they are long.
 
 use std::fmt;
 
-/// How many names are written out.
-const MOST: usize = 5;
+/// Maximum number of names that [`Names::of`] lists.
+const MAX_LISTED: usize = 5;
 
-/// Names, of which the first few are written out and the others counted.
+/// Displays the first names of a list, and the number of the others.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Names {
     first: Vec<String>,
@@ -13,14 +13,25 @@ pub struct Names {
 }
 
 impl Names {
-    /// These names, in order.
+    /// Sorts the names, and lists the first five.
     pub fn of<T: Ord + ToString>(names: impl IntoIterator<Item = T>) -> Names {
         let mut names: Vec<T> = names.into_iter().collect();
         names.sort_unstable();
-        Names { first: names.iter().take(MOST).map(ToString::to_string).collect(), count: names.len() }
+        Names::first(MAX_LISTED, names.into_iter())
     }
 
-    /// How many there are.
+    /// Lists the first `limit` names in the given order.
+    pub fn first(limit: usize, names: impl ExactSizeIterator<Item = impl ToString>) -> Names {
+        Names { count: names.len(), first: names.take(limit).map(|name| name.to_string()).collect() }
+    }
+
+    /// Sets the total, for a list that was already shortened.
+    #[must_use]
+    pub fn among(self, total: u64) -> Names {
+        Names { count: usize::try_from(total).unwrap_or(usize::MAX).max(self.first.len()), ..self }
+    }
+
+    /// Returns the total, including the names that are not listed.
     pub fn count(&self) -> usize {
         self.count
     }
@@ -46,5 +57,6 @@ mod tests {
         let many = Names::of((1000..6000).map(|number| format!("n{number}")));
         assert_eq!(many.count(), 5000);
         assert_eq!(many.to_string(), "n1000, n1001, n1002, n1003, n1004 and 4995 more");
+        assert_eq!(Names::first(1, ["n2", "n1"].iter()).among(7).to_string(), "n2 and 6 more");
     }
 }

@@ -251,6 +251,7 @@ impl<T> Replies<T> {
         let nodes: Vec<&str> = self.errors.keys().map(String::as_str).collect();
         match nodes.len() {
             0 => Ok(()),
+            1 => Err(unavailable(format!("no answer from node {}", nodes[0]))),
             count => Err(unavailable(format!("no answer from {count} nodes: {}", nodes.join(", ")))),
         }
     }

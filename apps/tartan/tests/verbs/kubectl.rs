@@ -171,7 +171,7 @@ fn a_node_that_does_not_answer_is_named_after_the_others() {
     cluster.write("pods/n2", "/nonexistent/tartand.sock");
     let ran = cluster.kubectl_tartan(&["endpoints", "-o", "json"]);
     assert_eq!(ran.code, 3, "{ran:?}");
-    assert!(ran.stderr.contains("no answer from 1 nodes: n2"), "{ran:?}");
+    assert!(ran.stderr.contains("no answer from node n2"), "{ran:?}");
     let nodes: Value = serde_json::from_str(&ran.stdout).unwrap();
     assert_eq!(nodes.as_object().unwrap().keys().collect::<Vec<_>>(), ["n1"]);
     // Each node knows the blocks of all.

@@ -6,7 +6,7 @@ mod samples;
 use std::time::Instant;
 
 use tartan_decide::World;
-use tartan_model::PodName;
+use tartan_model::{Names, PodName};
 
 pub(crate) use conditions::{Conditions, MAX_NAMED_PEERS, Report};
 pub(crate) use samples::Samples;
@@ -46,8 +46,5 @@ impl Context<'_> {
 
 /// Lists the first ten pods, and counts the rest.
 pub(crate) fn pod_names<'a>(pods: impl ExactSizeIterator<Item = &'a PodName>) -> String {
-    const MAX_NAMES: usize = 10;
-    let more =
-        pods.len().checked_sub(MAX_NAMES).filter(|more| *more > 0).map(|more| format!("and {more} more"));
-    pods.take(MAX_NAMES).map(ToString::to_string).chain(more).collect::<Vec<_>>().join(", ")
+    Names::first(10, pods).to_string()
 }

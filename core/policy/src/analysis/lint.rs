@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use tartan_model::{Direction, Family, Stage, Verdict};
+use tartan_model::{Direction, Family, Names, Stage, Verdict};
 use tartan_objects::istio::{HBONE, PROXY_LABEL, has_proxy};
 
 use super::evaluator::{GroupEvaluator, Representative, protocols};
@@ -76,9 +76,7 @@ fn missing_proxy<K: Key>(engine: &Engine<K>, policy: &Policy) -> Option<Finding>
     let message = if engine.has_service_mesh() {
         let mut names: Vec<String> = pods.into_iter().map(Endpoint::full_name).collect();
         names.sort_unstable();
-        let more = names.len().saturating_sub(MAX_LISTED_PODS);
-        names.truncate(MAX_LISTED_PODS);
-        let names = names.join(", ") + &if more > 0 { format!(" and {more} more") } else { String::new() };
+        let names = Names::first(MAX_LISTED_PODS, names.iter());
         format!(
             "{rules} {ask} HTTP conditions and {let_in} no traffic to {names}: no proxy found; inject one, or \
              label the pod {PROXY_LABEL}: envoy if its Envoy queries @tartan-authz"

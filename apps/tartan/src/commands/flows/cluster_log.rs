@@ -10,7 +10,7 @@ use serde::Serialize;
 use tartan_api::flows::{Coverage, FlowQuery, FlowReport};
 use tartan_api::rpc::{Failure, FailureCode, Request};
 use tartan_flows::{Edge, Flow, MAX_CLOCK_DIFFERENCE_MS, merge_records, merge_sums};
-use tartan_model::Cidr;
+use tartan_model::{Cidr, Names};
 
 use super::rows::time;
 use crate::client::agent::Agent;
@@ -55,7 +55,7 @@ impl ClusterLog {
             fleet.ask(move |agent| agent.ask_if_known::<FlowReport>(&request, "has no flow log"))?;
         let missing = replies.missing();
         let Some(agent) = replies.first.clone() else {
-            let names = listed(missing.keys());
+            let names = Names::first(MAX_LISTED_NODES, missing.keys()).to_string();
             return Err(match replies.errors.pop_first() {
                 Some((_, error)) if names == "localhost" => error,
                 Some((first, error)) if missing.len() > 1 => {
@@ -135,7 +135,10 @@ impl ClusterLog {
         if self.missing.is_empty() {
             return Ok(());
         }
-        let message = format!("the answer is incomplete, because it lacks {}", listed(self.missing.keys()));
+        let message = format!(
+            "the answer is incomplete, because it lacks {}",
+            Names::first(MAX_LISTED_NODES, self.missing.keys())
+        );
         Err(Failure { code: FailureCode::TryAgain, message }.into())
     }
 
@@ -166,8 +169,10 @@ impl ClusterLog {
             .collect();
         // A host that did not answer may have another name as a node.
         if others.len() > self.missing.keys().filter(|name| !known.contains(name)).count() {
-            warnings
-                .push(format!("the cluster's other nodes ({}) were not read", listed(others.into_iter())));
+            warnings.push(format!(
+                "the cluster's other nodes ({}) were not read",
+                Names::first(MAX_LISTED_NODES, others.into_iter())
+            ));
         }
         let times = || all().map(|it| it.now);
         let skew = times().max().zip(times().min()).map_or(0, |(latest, earliest)| latest - earliest);
@@ -195,7 +200,7 @@ impl Reach {
             |time: &str| time.split_once('.').map_or_else(|| time.to_owned(), |(time, _)| format!("{time}Z"));
         format!(
             "the flow log of {} from {} to {}; {lost_events} events lost",
-            listed(nodes.iter()),
+            Names::first(MAX_LISTED_NODES, nodes.iter()),
             seconds(since),
             seconds(until)
         )
@@ -212,10 +217,4 @@ impl Reach {
         say(format_args!("note: read {}", self.summary()));
         self.problems().iter().for_each(|line| say(format_args!("{line}")));
     }
-}
-
-fn listed<'a>(names: impl ExactSizeIterator<Item = &'a String>) -> String {
-    let more = names.len().saturating_sub(MAX_LISTED_NODES);
-    let first = names.take(MAX_LISTED_NODES).map(String::as_str).collect::<Vec<_>>().join(", ");
-    if more > 0 { format!("{first} and {more} more") } else { first }
 }

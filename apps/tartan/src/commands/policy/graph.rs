@@ -6,6 +6,7 @@ mod matrix;
 use std::collections::{BTreeMap, BTreeSet};
 
 use tartan_api::verb::{GraphEdge, GraphFocus, PartyGroup};
+use tartan_model::Names;
 
 pub(crate) use dot::dot;
 pub(crate) use matrix::Matrix;
@@ -157,10 +158,7 @@ impl<'a> Group<'a> {
 
     /// Returns all known names.
     fn members(&self) -> String {
-        match self.count.saturating_sub(self.names.len() as u64) {
-            0 => self.names.join(", "),
-            more => format!("{} and {more} more", self.names.join(", ")),
-        }
+        Names::first(usize::MAX, self.names.iter()).among(self.count).to_string()
     }
 }
 

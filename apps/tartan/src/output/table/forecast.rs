@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use tartan_api::explain::Verdict;
 use tartan_api::verb::{EndingConnection, LintRow, PartyGroup, Plan, VerdictChange};
+use tartan_model::Names;
 
 use super::denied::{end, name};
 use super::{Rows, lines};
@@ -94,11 +95,7 @@ pub(crate) fn ports(by_protocol: &ByProtocol<'_>) -> String {
 
 /// The first names of a group, and how many more it has.
 pub(crate) fn group(group: &PartyGroup) -> String {
-    let shown: Vec<&str> = group.names.iter().take(SHOWN).map(String::as_str).collect();
-    match group.count.saturating_sub(shown.len() as u64) {
-        0 => shown.join(", "),
-        more => format!("{} and {more} more", shown.join(", ")),
-    }
+    Names::first(SHOWN, group.names.iter()).among(group.count).to_string()
 }
 
 /// Living connections that would end.

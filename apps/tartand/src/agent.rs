@@ -99,6 +99,8 @@ pub struct Agent<K> {
     installation: Installation,
     events: Events,
     metrics: Arc<Metrics>,
+    /// Queries that wait until the flow cache is loaded.
+    held_queries: Vec<Query>,
     /// True if the last event loop iteration reached [`MAX_ROUNDS`] before its work was done.
     is_unfinished: bool,
 }
@@ -150,6 +152,7 @@ impl<K: NodeKernel> Agent<K> {
             installation: parts.installation,
             events: parts.events,
             metrics: parts.metrics,
+            held_queries: Vec::new(),
             is_unfinished: false,
         })
     }
@@ -240,7 +243,7 @@ impl<K: NodeKernel> Agent<K> {
             self.tunnel.deadline(),
             self.health_deadline(),
         ];
-        components.into_iter().flatten().chain(at_once).min()
+        self.kernel.loading_deadline().or_else(|| components.into_iter().flatten().chain(at_once).min())
     }
 
     /// Returns the time of this node's next health assessment. Returns `None` before the initial sync, because there is
@@ -273,10 +276,11 @@ impl<K: NodeKernel> Agent<K> {
             timer.lap("kernel");
             self.tunnel.settle(&mut self.state, &mut self.kernel, now);
             timer.lap("tunnel");
-            if self.kernel.settle_fast_path(self.state.world(), !self.prober.needs_checksums(), now) {
-                timer.skip();
-            }
+            self.kernel.settle_fast_path(self.state.world(), !self.prober.needs_checksums(), now);
             self.conntrack.settle(&mut self.state, self.kernel.kernel(), now);
+            if self.is_loading_cache() {
+                break;
+            }
             self.flows.settle(self.kernel.kernel(), self.state.world(), now);
             timer.lap("kernel");
             self.cluster.reconcile();
@@ -304,6 +308,13 @@ impl<K: NodeKernel> Agent<K> {
         timer.lap("state");
         self.metrics.ticks.observe(timer.finish().as_secs_f64());
         self.cluster.exit_reason().map_or(ControlFlow::Continue(()), ControlFlow::Break)
+    }
+
+    /// Returns true while the flow cache is being loaded. A previous agent's cache, which this agent cannot invalidate,
+    /// may still forward packets. So pod requests, confirmations and reports on the kernel wait, while probes, DNS
+    /// queries and proxies get their answers.
+    fn is_loading_cache(&self) -> bool {
+        self.kernel.loading_deadline().is_some()
     }
 
     /// Passes each event to its component. Returns the queries, which are answered at the end of the loop's iteration.
@@ -379,7 +390,13 @@ impl<K: NodeKernel> Agent<K> {
         self.proxies.invalidate_answers(&touched);
     }
 
-    fn answer(&mut self, queries: Vec<Query>, now: Instant) {
+    fn answer(&mut self, mut queries: Vec<Query>, now: Instant) {
+        let is_loading = self.is_loading_cache();
+        if is_loading {
+            self.held_queries.extend(queries.extract_if(.., |query| query.needs != Needs::NOTHING));
+        } else {
+            queries.append(&mut self.held_queries);
+        }
         let view = View {
             state: &self.state,
             kernel: self.kernel.view(),
@@ -398,7 +415,7 @@ impl<K: NodeKernel> Agent<K> {
         };
         queries.into_iter().for_each(|query| query.run(&view));
         let summary = self.is_health_due(now).then(|| ClusterHealth::summary(&view));
-        if self.cluster.has_barriers() {
+        if self.cluster.has_barriers() && !is_loading {
             let reasons = view.unconfirmed();
             self.cluster.answer_barriers(reasons, now);
         }

@@ -31,13 +31,6 @@ impl TickTimer {
         }
     }
 
-    /// Excludes the time since the last lap from the measurement. This is for one-time work that is always slow.
-    pub(crate) fn skip(&mut self) {
-        let now = Instant::now();
-        self.start += now.duration_since(self.last);
-        self.last = now;
-    }
-
     /// Returns the duration of the event loop's iteration, and logs a warning if it was slow.
     pub(crate) fn finish(self) -> Duration {
         let took = self.start.elapsed();

@@ -44,7 +44,7 @@ pub enum LinkRole {
 }
 
 /// The maps that a cache takes over from the previous one.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct SharedMaps {
     /// The bytes of each connection.
     pub bytes: Option<CachedBytes>,
@@ -101,31 +101,52 @@ pub struct FlowCache {
     seed: u32,
 }
 
-impl FlowCache {
-    /// Loads the programs with an empty cache, which is disabled until [`FlowCache::configure`]. With `guards`, the program
-    /// for a pod's ingress is also its guard, and shares their maps. The maps that `shared` lacks are created and
-    /// stored there. The caller must serve the returned requests, or no TCP connection is cached.
+/// The maps that a new cache reuses. Loading takes about 0.2 s in the kernel's verifier, so it may run in any thread.
+#[derive(Debug)]
+pub struct CacheLoader {
+    guard_maps: Option<Vec<MapHandle>>,
+    shared: SharedMaps,
+}
+
+/// The result of [`CacheLoader::load`].
+#[derive(Debug)]
+pub struct LoadedCache {
+    /// The empty cache, which is disabled until [`FlowCache::configure`].
+    pub cache: FlowCache,
+    /// The caller must serve these requests, or no TCP connection is cached.
+    pub requests: RelaxRequests,
+    /// The reused maps, and new ones for those that were missing.
+    pub shared: SharedMaps,
+}
+
+impl CacheLoader {
+    /// With `guards`, the program for a pod's ingress is also its guard, and shares their maps.
+    ///
+    /// # Errors
+    /// Fails if the guards' maps cannot be opened again.
+    pub fn new(guards: Option<&Guards>, shared: SharedMaps) -> Result<CacheLoader, BpfError> {
+        Ok(CacheLoader { guard_maps: guards.map(|guards| guards.maps.handles()).transpose()?, shared })
+    }
+
+    /// Loads the programs.
     ///
     /// # Errors
     /// Fails before Linux 6.1, without BTF or conntrack, and without the capabilities for BPF.
-    pub fn load(
-        guards: Option<&mut Guards>,
-        shared: &mut SharedMaps,
-    ) -> Result<(FlowCache, RelaxRequests), BpfError> {
+    pub fn load(self) -> Result<LoadedCache, BpfError> {
         log_libbpf();
-        let (bytes, from_pod) =
-            if guards.is_some() { (WITH_GUARD, pod_link::PROGRAM) } else { (ALONE, "tartan_from_pod") };
+        let (bytes, from_pod) = match self.guard_maps {
+            Some(_) => (WITH_GUARD, pod_link::PROGRAM),
+            None => (ALONE, "tartan_from_pod"),
+        };
         let mut object = to("read the compiled programs", ObjectBuilder::default().open_memory(bytes))?;
         for mut map in object.maps_mut() {
             let previous = match map.name().to_str() {
-                Some(CONNECTION_BYTES) => shared.bytes.as_ref().map(|it| &*it.0),
-                Some(SEQUENCES) => shared.followed.as_ref().map(|it| &*it.0),
-                _ => None,
+                Some(CONNECTION_BYTES) => self.shared.bytes.as_ref().map(|it| &*it.0),
+                Some(SEQUENCES) => self.shared.followed.as_ref().map(|it| &*it.0),
+                _ => self.guard_maps.iter().flatten().find(|it| it.name() == map.name()),
             };
-            if let Some(shared) =
-                guards.as_ref().and_then(|guards| guards.maps.named(map.name())).or(previous)
-            {
-                to("share a BPF map", map.reuse_fd(shared.as_fd()))?;
+            if let Some(previous) = previous {
+                to("share a BPF map", map.reuse_fd(previous.as_fd()))?;
             }
         }
         let object = to("load the BPF programs", object.load())?;
@@ -145,15 +166,15 @@ impl FlowCache {
             generation: 0,
             seed: RandomState::new().hash_one(()) as u32,
         };
-        shared.bytes = Some(CachedBytes(Arc::new(handle_of(&object, CONNECTION_BYTES)?)));
-        shared.followed = Some(FollowedConnections(Arc::new(handle_of(&object, SEQUENCES)?)));
-        let requests = RelaxRequests(handle_of(&object, "requests")?);
-        if let Some(guards) = guards {
-            guards.cached_pod_program = Some(cache.program(LinkRole::Pod, Hook::Ingress).id());
-        }
-        Ok((cache, requests))
+        let shared = SharedMaps {
+            bytes: Some(CachedBytes(Arc::new(handle_of(&object, CONNECTION_BYTES)?))),
+            followed: Some(FollowedConnections(Arc::new(handle_of(&object, SEQUENCES)?))),
+        };
+        Ok(LoadedCache { cache, requests: RelaxRequests(handle_of(&object, "requests")?), shared })
     }
+}
 
+impl FlowCache {
     /// Returns the program for one hook of a link.
     pub fn program(&self, role: LinkRole, hook: Hook) -> &Classifier {
         let [ingress, egress] = match role {

@@ -24,7 +24,7 @@ use tartan_dataplane::Element;
 use thiserror::Error;
 
 pub use crate::bytes::{CachedBytes, connection_id};
-pub use crate::cache::{CacheOptions, CacheUsage, FlowCache, LinkRole, SharedMaps};
+pub use crate::cache::{CacheLoader, CacheOptions, CacheUsage, FlowCache, LinkRole, LoadedCache, SharedMaps};
 pub use crate::classifier::{Classifier, Hook, Slot};
 pub use crate::connections::{Ends, FollowedConnections, RelaxRequests, RequestReader};
 pub use crate::maps::Denied;
@@ -166,6 +166,11 @@ impl Guards {
     pub fn remove_cache(&self, link: u32) -> Result<(), BpfError> {
         let is_alone = self.pod_program.occupant_of(Slot::of_guard(link)) == Some(self.pod_program.id());
         if is_alone { Ok(()) } else { self.guard(link) }
+    }
+
+    /// Accepts the program of a cache that shares these guards' maps as a pod's guard.
+    pub fn accept(&mut self, cache: &FlowCache) {
+        self.cached_pod_program = Some(cache.program(LinkRole::Pod, Hook::Ingress).id());
     }
 
     /// Returns true if a link has this agent's guard, alone or as part of the flow cache.

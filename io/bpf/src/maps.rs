@@ -1,6 +1,5 @@
 //! The maps of loaded programs: elements of the nftables sets go in, counters come out.
 
-use std::ffi::OsStr;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -60,10 +59,10 @@ impl Maps {
         })
     }
 
-    /// Returns the map that has this name in the source.
-    pub(crate) fn named(&self, name: &OsStr) -> Option<&MapHandle> {
+    /// Returns a new handle for each map.
+    pub(crate) fn handles(&self) -> Result<Vec<MapHandle>, BpfError> {
         let others = [&self.source_cache, &self.node_cache, &self.ports, &self.denied];
-        self.sets.iter().chain(others).find(|map| map.name() == name)
+        self.sets.iter().chain(others).map(|map| to("open a BPF map", MapHandle::try_from(map))).collect()
     }
 
     /// Adds an element that names a link by this index.

@@ -6,10 +6,12 @@ mod relaxer;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::os::fd::BorrowedFd;
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use tartan_bpf::{
-    BpfError, CacheOptions, CacheUsage, FlowCache, FollowedConnections, Guards, LinkRole, SharedMaps,
+    BpfError, CacheLoader, CacheOptions, CacheUsage, FlowCache, FollowedConnections, Guards, LinkRole,
+    LoadedCache, SharedMaps,
 };
 use tartan_dataplane::{FastPathSetup, LinkKind, SysctlKey};
 use tartan_model::IfName;
@@ -50,6 +52,11 @@ pub enum FastPathError {
     Conntrack(#[source] KernelError),
     #[error("the nftables rules that replace the BPF guards are not in place yet")]
     GuardsChanging,
+    /// Not a failure: the caller must try again shortly. A previous agent's programs stay attached meanwhile.
+    #[error("the flow cache is being loaded")]
+    Loading,
+    #[error("cannot start the thread that loads the flow cache")]
+    Thread(#[source] std::io::Error),
     #[error(transparent)]
     Programs(#[from] BpfError),
 }
@@ -70,6 +77,7 @@ pub(crate) struct Node<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct FastPath {
     cache: Option<FlowCache>,
+    loader: Option<JoinHandle<Result<LoadedCache, BpfError>>>,
     relaxer: Option<Relaxer>,
     pub(crate) shared: SharedMaps,
     /// True if the cache's program for pods contains the guard.
@@ -124,16 +132,19 @@ impl FastPath {
         self.cache.as_ref().map_or(Ok(CacheUsage::default()), FlowCache::usage)
     }
 
-    /// Attaches the cache to the links of `setup`, and removes it from all others. After an error, no link has it.
+    /// Attaches the cache to the links of `setup`, and removes it from all others. After a failure, no link has it.
     pub(crate) fn apply(
         &mut self,
         node: &mut Node<'_>,
         setup: Option<&FastPathSetup>,
     ) -> Result<(), FastPathError> {
-        if self.cache.is_some() && self.has_guard != node.guards.is_some() {
+        if (self.cache.is_some() || self.loader.is_some()) && self.has_guard != node.guards.is_some() {
             self.remove(node);
         }
         let outcome = setup.map_or(Ok(()), |setup| self.enable(node, setup));
+        if matches!(outcome, Err(FastPathError::Loading)) {
+            return outcome;
+        }
         if setup.is_none() || outcome.is_err() {
             self.remove(node);
         }
@@ -158,19 +169,30 @@ impl FastPath {
         Ok(())
     }
 
-    fn load(
+    fn start_loader(
         &mut self,
         node: &mut Node<'_>,
         links: impl Iterator<Item = u32>,
-    ) -> Result<FlowCache, FastPathError> {
+    ) -> Result<(), FastPathError> {
         if self.shared.followed.is_none() {
             let mut previous = links.filter_map(|link| node.hooks(link).egress_program());
             self.shared.followed = previous.next().and_then(FollowedConnections::of_program);
         }
         self.has_guard = node.guards.is_some();
+        let loader = CacheLoader::new(node.guards.as_deref(), self.shared.clone())?;
+        let thread = thread::Builder::new().name("load-cache".into()).spawn(|| loader.load());
+        self.loader = Some(thread.map_err(FastPathError::Thread)?);
+        Ok(())
+    }
+
+    fn finish_loading(&mut self, node: &mut Node<'_>) -> Result<FlowCache, FastPathError> {
+        let loader = self.loader.take_if(|it| it.is_finished()).ok_or(FastPathError::Loading)?;
+        let loaded = loader.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        let LoadedCache { cache, requests, shared } =
+            loaded.map_err(|error| FastPathError::Unsupported(Some(error)))?;
+        self.shared = shared;
+        node.guards.iter_mut().for_each(|guards| guards.accept(&cache));
         let conntrack = Conntrack::open_in(node.netns).map_err(FastPathError::Conntrack)?;
-        let loaded = FlowCache::load(node.guards.as_deref_mut(), &mut self.shared);
-        let (cache, requests) = loaded.map_err(|error| FastPathError::Unsupported(Some(error)))?;
         let start = |followed| Relaxer::start(conntrack, requests, followed);
         self.relaxer =
             self.shared.followed.clone().map(start).transpose().map_err(FastPathError::Conntrack)?;
@@ -183,10 +205,10 @@ impl FastPath {
         }
         let wanted = node.roles(setup)?;
         self.release_links(node, &wanted);
-        let cache = match self.cache.take() {
-            Some(cache) => cache,
-            None => self.load(node, wanted.keys().copied())?,
-        };
+        if self.cache.is_none() && self.loader.is_none() {
+            self.start_loader(node, wanted.keys().copied())?;
+        }
+        let cache = self.cache.take().map_or_else(|| self.finish_loading(node), Ok)?;
         let cache = self.cache.insert(cache);
         let changed = mem::take(&mut self.changed);
         for (&link, &role) in &wanted {
@@ -217,7 +239,7 @@ impl FastPath {
             tracing::warn!("{error}");
         }
         // Nothing follows the sequence numbers from now on, so a later cache must not trust them.
-        (self.relaxer, self.shared.followed) = (None, None);
+        (self.loader, self.relaxer, self.shared.followed) = (None, None, None);
         self.changed.clear();
         self.release_links(node, &BTreeMap::new());
     }

@@ -10,7 +10,7 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{InfoData, InfoKind, InfoVxlan, LinkAttribute, LinkInfo, LinkMessage};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
-use tartan_bpf::{FlowCache, Guards, Pins, SharedMaps};
+use tartan_bpf::{CacheLoader, Guards, Pins, SharedMaps};
 use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::{Parts, Ruleset};
 use tartan_model::Family;
@@ -91,7 +91,7 @@ impl KernelFeature {
                     return Ok(Support::Unknown(format!("cannot mount a BPF file system: {errno}")));
                 }
             },
-            KernelFeature::FlowCache => drop(FlowCache::load(None, &mut SharedMaps::default())?),
+            KernelFeature::FlowCache => drop(CacheLoader::new(None, SharedMaps::default())?.load()?),
         }
         Ok(Support::Present)
     }

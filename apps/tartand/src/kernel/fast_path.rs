@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use tartan_api::verb::FastPathStatus;
 use tartan_dataplane::FastPathSetup;
 use tartan_decide::{World, query};
-use tartan_kernel::CacheUsage;
+use tartan_kernel::{CacheUsage, FastPathError};
 use tartan_model::IfName;
 use tracing::{info, warn};
 
@@ -25,6 +25,8 @@ const LAST_RETRY: Duration = Duration::from_secs(600);
 /// Delay before the flow cache is attached to a new pod's link, so that chained CNI plugins can add their qdiscs first.
 /// Applies only if the anti-spoofing guards use nftables.
 const PLUGIN_TIME: Duration = Duration::from_secs(2);
+/// Interval at which the agent checks whether the cache has been loaded.
+const LOAD_POLL: Duration = Duration::from_millis(5);
 
 pub(super) struct FastPathSync {
     /// The reason why the cache is inactive, or `None` if it is active.
@@ -34,6 +36,7 @@ pub(super) struct FastPathSync {
     pod_links: BTreeMap<IfName, bool>,
     /// True if the desired state may have changed.
     is_stale: bool,
+    is_loading: bool,
     may_encapsulate: bool,
     checked_at: Instant,
     /// The time of the next scheduled update, such as a retry.
@@ -68,6 +71,7 @@ impl FastPathSync {
             usage: CacheUsage::default(),
             pod_links: BTreeMap::new(),
             is_stale: true,
+            is_loading: false,
             may_encapsulate: true,
             checked_at: now,
             due: None,
@@ -83,6 +87,10 @@ impl FastPathSync {
 
     pub(super) fn is_active(&self) -> bool {
         self.reason.is_none()
+    }
+
+    pub(super) fn is_loading(&self) -> bool {
+        self.is_loading
     }
 
     pub(super) fn is_attached_to(&self, link: &IfName) -> bool {
@@ -118,11 +126,14 @@ impl FastPathSync {
         if !self.is_stale && !is_due && !has_new_rules && !kernel.is_fast_path_stale() {
             return;
         }
-        (self.is_stale, self.checked_at, self.due) = (false, now, None);
+        (self.is_stale, self.is_loading, self.checked_at, self.due) = (false, false, now, None);
         let setup = world.ok_or_else(|| "the node has left the cluster".to_owned());
         let setup = setup.and_then(|world| query::fast_path(world).map_err(|reason| reason.to_string()));
         self.limits.is_needed = setup.is_ok();
         let reason = setup.and_then(|setup| self.activate(kernel, setup, now)).err();
+        if self.is_loading {
+            return self.wake_at(now + LOAD_POLL);
+        }
         if reason.is_some() {
             // Removing the cache cannot fail.
             kernel.set_fast_path(None).ok();
@@ -158,6 +169,10 @@ impl FastPathSync {
             }
             let pause = self.failure.as_ref().map_or(FIRST_RETRY, |last| (last.pause * 2).min(LAST_RETRY));
             let attached = kernel.set_fast_path(Some(&setup));
+            if matches!(attached, Err(FastPathError::Loading)) {
+                self.is_loading = true;
+                return Ok(());
+            }
             let has_cache = |link: &IfName| attached.as_ref().is_ok_and(|links| links.contains(link));
             self.pod_links = setup.pods.iter().map(|link| (link.clone(), has_cache(link))).collect();
             self.failure =

@@ -295,15 +295,17 @@ impl<K: NodeKernel> KernelSync<K> {
     }
 
     /// Attaches the flow cache to the current links. Until the initial sync, the programs of a previous agent stay.
-    /// Returns true if the cache was loaded just now, which takes about 0.1 s. Without `may_encapsulate`, VXLAN devices
-    /// add all outer headers.
-    pub(crate) fn settle_fast_path(&mut self, world: &World, may_encapsulate: bool, now: Instant) -> bool {
+    /// Without `may_encapsulate`, VXLAN devices add all outer headers.
+    pub(crate) fn settle_fast_path(&mut self, world: &World, may_encapsulate: bool, now: Instant) {
         self.view.fast_path.allow_encapsulation(may_encapsulate);
-        let was_active = self.view.fast_path.is_active();
         if self.is_cleared || world.local.in_sync() {
             self.view.fast_path.settle(&mut self.kernel, Some(world).filter(|_| !self.is_cleared), now);
         }
-        !was_active && self.view.fast_path.is_active()
+    }
+
+    /// Returns the time of the next check while another thread loads the flow cache, and `None` otherwise.
+    pub(crate) fn loading_deadline(&self) -> Option<Instant> {
+        self.view.fast_path.deadline().filter(|_| self.view.fast_path.is_loading())
     }
 
     /// Reports a failure to read the kernel's state, or clears that failure once the observed state is current.

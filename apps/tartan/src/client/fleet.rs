@@ -1,6 +1,6 @@
 //! The agents that a command about the whole cluster asks: those of a lab, of Kubernetes, or of hosts that `ssh` reaches.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError, Weak, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -21,6 +21,8 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) const NO_AGENT: &str = "no agent is running";
 /// The number of agents that are asked at once. Each request may run a process.
 const AT_ONCE: usize = 32;
+/// How long the search for one agent waits for an answer before it also asks the next agent.
+const NEXT_AGENT_DELAY: Duration = Duration::from_secs(2);
 /// How long a list of agents is used. In Kubernetes, making it takes three calls of kubectl.
 const LIST_LIFETIME: Duration = Duration::from_secs(10);
 
@@ -93,13 +95,13 @@ impl Fleet {
             )]),
             (Some(lab), _) if shared.ssh.is_empty() => Members::Lab(lab.clone()),
             (_, Some(cluster)) => Members::Kubernetes(cluster.clone()),
-            (None, None) if shared.socket.is_none() && shared.node.is_none() => Members::Fixed(
-                shared
-                    .ssh
-                    .iter()
-                    .map(|host| (host.to_string(), Arc::new(Agent::Ssh(host.clone()))))
-                    .collect(),
-            ),
+            (None, None) if shared.socket.is_none() && shared.node.is_none() => {
+                let mut seen = BTreeSet::new();
+                let hosts = shared.ssh.iter().filter(|host| seen.insert(host.to_string()));
+                Members::Fixed(
+                    hosts.map(|host| (host.to_string(), Arc::new(Agent::Ssh(host.clone())))).collect(),
+                )
+            }
             _ => return Err(Usage("--ssh selects the agents: omit --socket, --lab and --node".into()).into()),
         };
         Ok(Fleet::of(members, timeout))
@@ -122,17 +124,39 @@ impl Fleet {
     /// Returns the first agent that answers, and whose node has this name if one is given. If there is none, fails if
     /// any agent did not answer.
     fn find(&self, node: Option<&NodeName>) -> Result<Option<(String, Agent)>> {
-        let (agents, mut first_error) = (self.agents()?, None);
-        for (name, agent) in agents.iter().filter_map(|(name, agent)| Some((name, agent.as_ref().ok()?))) {
-            match agent.ask::<Status>(&Request::Status) {
+        let mut unasked = self.agents()?.into_iter().filter_map(|(name, agent)| Some((name, agent.ok()?)));
+        let ((sender, answers), mut pending, mut first_error) = (mpsc::channel(), BTreeSet::new(), None);
+        loop {
+            let next = unasked.next();
+            let is_last_wait = next.is_none();
+            let patience = match next {
+                Some((name, agent)) => {
+                    let sender = sender.clone();
+                    pending.insert(name.clone());
+                    thread::Builder::new().spawn(move || {
+                        sender.send((agent.ask::<Status>(&Request::Status), name, agent)).is_ok()
+                    })?;
+                    NEXT_AGENT_DELAY
+                }
+                None if pending.is_empty() => return first_error.map_or(Ok(None), Err),
+                None => self.timeout,
+            };
+            let Ok((status, name, agent)) = answers.recv_timeout(patience) else {
+                if is_last_wait {
+                    let name = pending.pop_first().unwrap_or_default();
+                    return Err(self.timed_out().context(format!("node {name}")));
+                }
+                continue;
+            };
+            pending.remove(&name);
+            match status {
                 Ok(status) if node.is_none_or(|node| *node == status.node) => {
-                    return Ok(Some((name.clone(), Agent::clone(agent))));
+                    return Ok(Some((name, Agent::clone(&agent))));
                 }
                 Ok(_) => {}
                 Err(error) => drop(first_error.get_or_insert(error.context(format!("node {name}")))),
             }
         }
-        first_error.map_or(Ok(None), Err)
     }
 
     /// Fails if the agents cannot be listed.
@@ -249,10 +273,10 @@ impl<T> Replies<T> {
     /// Fails with the names of the nodes that did not answer.
     pub(crate) fn require_all(&self) -> Result<()> {
         let nodes: Vec<&str> = self.errors.keys().map(String::as_str).collect();
-        match nodes.len() {
-            0 => Ok(()),
-            1 => Err(unavailable(format!("no answer from node {}", nodes[0]))),
-            count => Err(unavailable(format!("no answer from {count} nodes: {}", nodes.join(", ")))),
+        match nodes.as_slice() {
+            [] => Ok(()),
+            [node] => Err(unavailable(format!("no answer from node {node}"))),
+            _ => Err(unavailable(format!("no answer from {} nodes: {}", nodes.len(), nodes.join(", ")))),
         }
     }
 }

@@ -65,19 +65,35 @@ impl SshHost {
             }
             output => output?,
         };
-        // A login script may print other lines first.
-        let answer = output.trim_ascii_end().rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
-        let unexpected = |_| Failure {
+        let unexpected = || Failure {
             code: FailureCode::TryAgain,
-            message: "`tartan relay` gave an unexpected answer".into(),
+            message: "the output of `tartan relay` contains no answer; check the host's login scripts".into(),
         };
-        Ok(serde_json::from_slice(answer).map_err(unexpected)?)
+        Ok(find_answer(&output).ok_or_else(unexpected)?)
     }
+}
+
+/// Returns the last answer in the output. Login scripts may print text before and after it, also on the same line.
+fn find_answer(output: &[u8]) -> Option<Answer> {
+    output.rsplit(|byte| *byte == b'\n').find_map(|line| {
+        let start = line.iter().position(|byte| *byte == b'{')?;
+        serde_json::Deserializer::from_slice(line.get(start..)?).into_iter().next()?.ok()
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_answer_is_found_among_the_output_of_login_scripts() {
+        let answer = Answer::Error(Failure { code: FailureCode::TryAgain, message: "busy".into() });
+        let line = serde_json::to_string(&answer).unwrap();
+        for output in [format!("hello {{x}}\n{line}\n"), format!("\x1b]0;title\x07{line}\nbye\n")] {
+            assert_eq!(find_answer(output.as_bytes()).as_ref(), Some(&answer), "{output:?}");
+        }
+        assert_eq!(find_answer(b"hello\n"), None);
+    }
 
     #[test]
     fn a_host_cannot_be_an_option() {

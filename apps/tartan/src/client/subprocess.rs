@@ -21,5 +21,9 @@ pub(crate) fn output(command: &mut Command, input: &[u8], name: &str) -> Result<
     if output.status.success() {
         return Ok(output.stdout);
     }
-    Err(failure(format!("{name}: {}", String::from_utf8_lossy(&output.stderr).trim())))
+    let (stderr, prefix) = (String::from_utf8_lossy(&output.stderr), format!("{name}: "));
+    Err(failure(match stderr.trim() {
+        "" => format!("{prefix}{}", output.status),
+        text => format!("{prefix}{}", text.strip_prefix(&prefix).unwrap_or(text)),
+    }))
 }

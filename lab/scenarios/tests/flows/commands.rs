@@ -60,7 +60,8 @@ fn machines_are_reached_through_ssh() {
     // On n2, only sudo gives access to the socket.
     let directory = tempfile::tempdir().unwrap();
     let script = format!(
-        "#!/bin/sh\nwhile [ \"$1\" = -o ]; do shift 2; done\n[ \"$1\" = gone ] && echo 'No route to host' >&2 && exit 255\n\
+        "#!/bin/sh\nwhile [ \"$1\" = -o ]; do shift 2; done\n[ \"$1\" = gone ] && echo 'ssh: No route to host' >&2 && exit 255\n\
+         while [ \"$1\" = stuck ]; do kill -0 $PPID || exit; /bin/sleep 0.1; done\n\
          export TARTAN_SOCKET=/run/tartan-lab/{}/${{1#root@}}/tartand.sock\nhost=$1\nshift\necho Welcome\n\
          [ \"$host $1\" = 'n2 tartan' ] && echo 'cannot reach the agent at x: Permission denied' >&2 && exit 3\n\
          [ \"$1\" = sudo ] && shift 2\nexec \"$@\"\n",
@@ -105,8 +106,11 @@ fn machines_are_reached_through_ssh() {
         assert!(run.code == 3 && run.stderr.contains("gone") && !run.stdout.is_empty(), "{verb}: {run:?}");
     }
     assert_eq!(tartan("explain node:n2 node:n1:22 --ssh n1 gone").code, 3);
-    let run = tartan("get clusternetwork --ssh gone n2");
-    assert!(run.code == 0 && run.stderr.contains("only one of the 2 hosts: n2"), "{run:?}");
+    for first in ["gone", "stuck"] {
+        let run = tartan(&format!("get clusternetwork --ssh {first} n2"));
+        assert!(run.code == 0 && run.stderr.contains("only one of the 2 hosts: n2"), "{run:?}");
+    }
+    assert_eq!(tartan("denied --ssh n1 n1").stdout, tartan("denied --ssh n1").stdout);
 }
 
 #[test]

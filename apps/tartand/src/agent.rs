@@ -431,7 +431,7 @@ impl<K: NodeKernel> Agent<K> {
         self.state.end_tick(now);
         self.kernel.end_tick(now);
         self.pods.end_tick(now);
-        if self.state.take_trim_heap() {
+        if !self.is_loading_cache() && self.state.take_trim_heap() {
             trim_heap();
         }
     }

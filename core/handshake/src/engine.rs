@@ -150,6 +150,14 @@ impl Engine {
         }
     }
 
+    /// Agrees on new keys with a peer from which no packets arrive. Unlike [`Engine::renew`], this does not wait until
+    /// the peer has confirmed the current keys, which it may have lost.
+    pub fn recover(&mut self, id: &NodeId, now: Moment) {
+        if let Some(peer) = self.peers.get_mut(id) {
+            peer.recover(now);
+        }
+    }
+
     /// Repeats unanswered calls soon, because a new route to their peers may exist.
     pub fn hurry(&mut self, now: Moment) {
         self.peers.values_mut().filter_map(|peer| peer.dial.as_mut()).for_each(|dial| dial.hurry(now));

@@ -93,6 +93,8 @@ pub(crate) struct Peer {
     next_call: Moment,
     /// When new keys are due.
     renew_at: Moment,
+    /// True if no packets arrive from the peer, so that new keys need not wait for the last change of keys.
+    is_silent: bool,
     plan: Plan,
     revision: u64,
     /// The last plan that is in place as a whole, and its revision.
@@ -115,6 +117,7 @@ impl Peer {
             failures: 0,
             next_call: Moment::ZERO,
             renew_at: Moment::ZERO,
+            is_silent: false,
             plan: Plan::default(),
             revision,
             done: (Plan::default(), revision),
@@ -160,6 +163,7 @@ impl Peer {
         self.tries.clear();
         self.failure = None;
         self.failures = 0;
+        self.is_silent = false;
         self.renew_at = renew_at;
     }
 
@@ -192,6 +196,12 @@ impl Peer {
         self.hold(Duration::ZERO, now);
         self.failures = 0;
         self.renew_at = now;
+    }
+
+    /// Agrees on new keys at once, because the peer may have lost the current ones.
+    pub(crate) fn recover(&mut self, now: Moment) {
+        self.is_silent = true;
+        self.renew(now);
     }
 
     /// Sees to it that its keys come from the first of these passwords, and none for long from another one than these.
@@ -352,8 +362,8 @@ impl Peer {
                 let newest = pending.map_or(main.since, |next| next.since);
                 // The last change of keys has to be over: the data path accepts two sets of keys at a time.
                 let over = match &self.other {
-                    // They will be forgotten soon.
-                    _ if main.ends.is_some() => Some(Moment::ZERO),
+                    // The keys will be forgotten soon, or carry no traffic.
+                    _ if main.ends.is_some() || self.is_silent => Some(Moment::ZERO),
                     Some(other) => other.ends,
                     None => main.has_heard().then_some(Moment::ZERO),
                 };

@@ -93,6 +93,10 @@ impl PeerSupervisor {
             }
         }
         self.configure(now);
+        // A peer may have fallen silent before this node learned about its own NAT.
+        for (id, _) in before.peers.iter().filter(|(_, peer)| !peer.needs_keepalive) {
+            self.recover(id, now);
+        }
         self.queue_peer_table();
     }
 
@@ -145,18 +149,22 @@ impl PeerSupervisor {
             }
             Event::Silent(peer) => {
                 self.note(peer, |status| status.path.fault = Some(PathFault::NoAnswer));
-                // The peer may have restarted and lost its keys, and this node's NAT keeps it from starting a
-                // handshake.
-                if self.must_initiate(&peer) {
-                    self.renew(&peer, now);
-                    self.retry_at.get_or_insert(now + MAX_RETRY_INTERVAL);
-                }
+                self.recover(&peer, now);
             }
             Event::PathMtu(peer, size) => {
                 self.note(peer, |status| status.path.mtu = Mtu::try_from(u32::from(size)).ok());
             }
             Event::Loss(peer, loss) => self.note(peer, |status| status.loss = loss),
             Event::Relayed(peer, relay) => self.note(peer, |status| status.relay = relay),
+        }
+    }
+
+    /// Replaces the keys of a silent peer that may have lost them, if this node's NAT keeps the peer from starting a
+    /// handshake.
+    fn recover(&mut self, peer: &NodeId, now: Moment) {
+        if self.must_initiate(peer) {
+            self.engine.iter_mut().for_each(|engine| engine.recover(peer, now));
+            self.retry_at.get_or_insert(now + MAX_RETRY_INTERVAL);
         }
     }
 
@@ -342,6 +350,8 @@ mod tests {
     use super::*;
 
     const STEP: Duration = Duration::from_millis(10);
+    /// The index of an address at which no node listens.
+    const NOWHERE: usize = 9;
 
     fn id(end: usize) -> NodeId {
         NodeId::from_bytes([end as u8 + 1; 16])
@@ -419,7 +429,9 @@ mod tests {
                         for (_, status) in work.reports {
                             self.revisions[end] = status.protection.revision;
                         }
-                        for (to, datagram) in work.datagrams {
+                        for (to, datagram) in
+                            work.datagrams.into_iter().filter(|(to, _)| *to != address(NOWHERE))
+                        {
                             assert_eq!(to, address(1 - end));
                             let event = Event::Handshake(address(end), datagram);
                             self.keepers[1 - end].receive(event, self.now);
@@ -442,6 +454,13 @@ mod tests {
             let setup = SleeveSetup { encryption: Encryption::Off, ..self.keepers[end].setup().clone() };
             self.keepers[end].set(setup, self.now);
             self.run();
+        }
+
+        /// Changes the peers in the setup of node `end`.
+        fn change(&mut self, end: usize, change: impl FnOnce(&mut BTreeMap<NodeId, SleevePeer>)) {
+            let mut setup = self.keepers[end].setup().clone();
+            change(&mut setup.peers);
+            self.keepers[end].set(setup, self.now);
         }
 
         /// Returns the entry for the other node in the peer table of node `end`.
@@ -482,6 +501,33 @@ mod tests {
         assert!(ends.peer(1).keys.is_some(), "the peer's kernel may still drop unencrypted packets");
         ends.confirm();
         assert_eq!(ends.peer(1).keys, None);
+    }
+
+    #[test]
+    fn node_behind_nat_replaces_unconfirmed_keys_that_the_peer_has_lost() {
+        for is_nat_known_first in [true, false] {
+            // The second node can answer handshakes, but its own calls and reports do not arrive.
+            let mut ends = Ends::new(Encryption::Required, false);
+            ends.change(1, |peers| peers.get_mut(&id(0)).unwrap().address = address(NOWHERE));
+            ends.run();
+            let mut peers = BTreeMap::new();
+            ends.change(1, |known| peers = mem::take(known));
+            ends.change(1, |known| *known = peers);
+            ends.run();
+            assert!(ends.peer(0).keys.is_some() && ends.peer(1).keys.is_none());
+
+            let find_nat = |peers: &mut BTreeMap<NodeId, SleevePeer>| {
+                peers.get_mut(&id(1)).unwrap().needs_keepalive = true;
+            };
+            if is_nat_known_first {
+                ends.change(0, find_nat);
+            }
+            ends.keepers[0].receive(Event::Silent(id(1)), ends.now);
+            ends.change(0, find_nat);
+            ends.run();
+            let [one, other] = [0, 1].map(|end| ends.peer(end).keys.clone().expect("keys"));
+            assert_eq!(one.send, other.receive, "NAT known first: {is_nat_known_first}");
+        }
     }
 
     #[test]

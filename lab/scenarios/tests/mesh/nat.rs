@@ -72,7 +72,6 @@ fn random_port_routers() {
         lab.verb("n4", &["peers"]).stdout.contains("no relay reaches it")
     });
     lab.lab(&["fault", "rm", "stop", "n1"]).ok();
-    // New keys wait until those before the last change have expired, which takes 10 s.
     assert!(lab.full_within(TIMEOUT).is_some(), "{}", all_peers(&lab));
 }
 

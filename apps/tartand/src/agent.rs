@@ -278,12 +278,15 @@ impl<K: NodeKernel> Agent<K> {
             timer.lap("tunnel");
             self.kernel.settle_fast_path(self.state.world(), !self.prober.needs_checksums(), now);
             self.conntrack.settle(&mut self.state, self.kernel.kernel(), now);
+            timer.lap("kernel");
+            // Peers deny this node's probes until they have its record, so publishing must not wait for the cache.
+            self.cluster.reconcile();
+            timer.lap("cluster");
             if self.is_loading_cache() {
                 break;
             }
             self.flows.settle(self.kernel.kernel(), self.state.world(), now);
             timer.lap("kernel");
-            self.cluster.reconcile();
             let has_withdrawn = self.routing.has_withdrawn(now);
             let is_leaving =
                 self.cluster.advance_leave(&mut self.state, &mut self.kernel, has_withdrawn, now);

@@ -23,9 +23,10 @@ use tartan_scenarios::{IN_ANOTHER_ROOT, lock, programs, release_0_1_0};
 use tartan_vm::{Cache, Guest, Machine, Release};
 
 const SYSTEMD: &str = include_str!("systemd.sh");
-/// The steps in a virtual machine, and how long each may take.
+/// The steps in a virtual machine, and the time after which each counts as hung. The machine is emulated, so it slows
+/// down with the host's load.
 const STEPS: [(&str, Duration); 2] =
-    [("install", Duration::from_secs(150)), ("after_reboot", Duration::from_secs(80))];
+    [("install", Duration::from_secs(300)), ("after_reboot", Duration::from_secs(160))];
 
 /// The steps of "getting started" on one machine, by their headings.
 const INSTALL: &str = "1. Install";

@@ -1,6 +1,7 @@
 //! Keeps the flow cache attached to the links of a [`FastPathSetup`], and invalidates it when the node's network changes.
 
 mod hooks;
+mod neighbors;
 mod relaxer;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +26,7 @@ use crate::read::Links;
 use crate::sysctl::Settings;
 use crate::{KernelError, Refused, Rtnl, tc};
 use hooks::Attached;
+use neighbors::Neighbors;
 use relaxer::Relaxer;
 
 /// The sysctls with which earlier builds relaxed all of the node's conntrack entries.
@@ -80,6 +82,7 @@ pub(crate) struct FastPath {
     loader: Option<JoinHandle<Result<LoadedCache, BpfError>>>,
     relaxer: Option<Relaxer>,
     pub(crate) shared: SharedMaps,
+    pub(crate) neighbors: Neighbors,
     /// True if the cache's program for pods contains the guard.
     has_guard: bool,
     /// The links that the cache was attached to, or that refused it.

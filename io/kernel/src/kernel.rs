@@ -609,10 +609,13 @@ impl Kernel {
         };
         let mut has_changed = false;
         let is_complete = self.listener.drain(|message| {
-            has_changed = true;
+            has_changed |= !self.fast_path.neighbors.is_refresh(&message);
             decoder.decode(message);
         });
         let EventDecoder { replaced_sysctls, classifiers, .. } = decoder;
+        if !is_complete {
+            self.fast_path.neighbors.clear();
+        }
         if has_changed || !is_complete {
             self.fast_path.invalidate();
         }

@@ -92,7 +92,7 @@ impl Pair {
         let is_datagram = self.client.r#type().unwrap() == Type::DGRAM;
         for number in 0..count {
             // Without a pause, datagrams move to the cache only after 10 ms (`MAX_WAIT_NS` in replay.h). That happens again after
-            // each invalidation, which a neighbor's change of state can cause at any time.
+            // each invalidation, which a new neighbor can cause at any time.
             if is_datagram {
                 thread::sleep(Duration::from_micros(300));
             }

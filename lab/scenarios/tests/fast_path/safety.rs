@@ -233,3 +233,27 @@ fn a_pods_link_with_other_classifiers_is_not_cached() {
     bed.n1.run(&format!("tc filter del dev {link} ingress prio 5"));
     bed.assert_cached(&pair, &[&bed.n1]);
 }
+
+#[test]
+fn a_neighbor_invalidates_the_cache_only_if_its_mac_address_changes() {
+    const ROUNDS: u64 = 20;
+    let bed = Testbed::new(CALICO);
+    for (family, neighbor) in [(Family::Ipv4, "192.0.2.7"), (Family::Ipv6, "2001:db8::7")] {
+        let pair = Pair::open(&bed.a, &bed.c, family, Type::DGRAM);
+        bed.assert_cached(&pair, &[&bed.n1]);
+        let hits_with = |entries: [&str; 2]| {
+            let before = bed.hits(&bed.n1);
+            for entry in entries.iter().cycle().take(ROUNDS as usize) {
+                bed.n1.run(&format!("ip neigh replace {neighbor} dev eth0 lladdr {entry}"));
+                // The agent handles the notification before it answers.
+                bed.hits(&bed.n1);
+                pair.exchange(1, 100);
+            }
+            bed.hits(&bed.n1) - before
+        };
+        let refreshed = hits_with(["02:00:00:00:00:01 nud stale", "02:00:00:00:00:01 nud reachable"]);
+        assert!(refreshed > ROUNDS, "{family}: {refreshed} of {} packets were cached", 2 * ROUNDS);
+        let changed = hits_with(["02:00:00:00:00:02 nud reachable", "02:00:00:00:00:01 nud reachable"]);
+        assert_eq!(changed, 0, "{family}");
+    }
+}

@@ -23,6 +23,17 @@ pub enum HealthState {
     Unknown,
 }
 
+impl HealthState {
+    /// Returns the state of a node that has these conditions.
+    pub fn of<'a>(conditions: impl IntoIterator<Item = &'a NodeCondition>) -> HealthState {
+        match conditions.into_iter().map(|condition| condition.is_unhealthy).max() {
+            None => HealthState::Healthy,
+            Some(false) => HealthState::Degraded,
+            Some(true) => HealthState::Unhealthy,
+        }
+    }
+}
+
 /// The health report that a node publishes for the other nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -32,6 +43,9 @@ pub struct HealthSummary {
     pub conditions: Vec<NodeCondition>,
     /// True if the node has a password file, so that it could encrypt.
     pub has_password: bool,
+    /// True if `conditions` omits those that only degrade the node, because the store keeps them separately.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub omits_degradations: bool,
 }
 
 /// A problem of a node.
@@ -75,11 +89,7 @@ impl HealthSummary {
 
     /// Returns the state that follows from the conditions.
     pub fn state(&self) -> HealthState {
-        match self.conditions.iter().map(|condition| condition.is_unhealthy).max() {
-            None => HealthState::Healthy,
-            Some(false) => HealthState::Degraded,
-            Some(true) => HealthState::Unhealthy,
-        }
+        HealthState::of(&self.conditions)
     }
 
     /// Cuts the summary down to its limits.

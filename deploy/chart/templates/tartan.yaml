@@ -166,7 +166,7 @@ subjects:
   name: tartan
   namespace: tartan-system
 ---
-# Agents elect the one that assigns LoadBalancer addresses.
+# Agents elect the one that assigns LoadBalancer addresses, and keep the conditions of degraded nodes in Leases.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -175,11 +175,11 @@ metadata:
 rules:
 - apiGroups: [coordination.k8s.io]
   resources: [leases]
-  verbs: [create]
+  verbs: [get, list, create, patch, delete]
 - apiGroups: [coordination.k8s.io]
   resources: [leases]
   resourceNames: [tartan-load-balancer]
-  verbs: [get, update]
+  verbs: [update]
 {{- if $isRelease }}
 # To tell a rollback from a pod that has an outdated copy of the settings.
 - apiGroups: [""]

@@ -27,7 +27,9 @@ pub use key::{
 pub use lease::{Clock, boot_clock};
 pub use limits::{KEY_MAX, PRIVATE, VALUE_MAX, check_key, check_prefix, check_value};
 pub use open::OpenError;
-pub use roster::{blocks_of, cluster_id, forget_endpoints, machine_key, withdraw};
+pub use roster::{
+    DEGRADATIONS, blocks_of, cluster_id, degradations_key, forget_endpoints, machine_key, withdraw,
+};
 pub use sqlite::Sqlite;
 pub use watch::LOG_KEEP;
 

@@ -9,6 +9,14 @@ pub fn machine_key(id: NodeId) -> String {
     format!("{PRIVATE}machine/{id}")
 }
 
+/// The prefix of the keys that hold the conditions of degraded nodes. They are private, so writing one wakes no agent.
+pub const DEGRADATIONS: &str = "~degraded/";
+
+/// Returns a node's key under [`DEGRADATIONS`].
+pub fn degradations_key(id: NodeId) -> String {
+    format!("{DEGRADATIONS}{id}")
+}
+
 /// The id that all nodes of the cluster know it by. The first node that asks decides: it is `new` then.
 ///
 /// # Errors
@@ -63,6 +71,7 @@ pub fn withdraw(store: &dyn Store, id: NodeId) -> Result<Vec<BlockKey>, StoreErr
         }
     }
     store.delete(&machine_key(id), Expect::Any)?;
+    store.delete(&degradations_key(id), Expect::Any)?;
     store.delete(&EntryKey::Node(id).to_string(), Expect::Any)?;
     Ok(freed)
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tartan_api::cni::{Add, Added, Check, ListedInterface};
 use tartan_api::prev::ListedRoute;
 use tartan_api::rpc::{Failure, FailureCode, Leave};
-use tartan_api::verb::{LeaveResult, Plan, Status};
+use tartan_api::verb::{LeaveResult, NodeRow, Plan, Status};
 use tartan_dataplane::{Link, Row};
 use tartan_decide::{ProxyAnswer, ProxyQuestion};
 use tartan_model::{AttachmentKey, Bandwidth, InterfaceAddress, NodeId, UplinkChoice};
@@ -397,6 +397,13 @@ impl TestAgent {
     pub fn status(&mut self) -> Status {
         let members = self.connection().members();
         self.ask(Needs::STATUS, move |view| view.status(members.as_ref()))
+    }
+
+    /// `tartan nodes`, which takes a tick.
+    pub fn nodes(&mut self) -> Vec<NodeRow> {
+        let connection = self.connection();
+        let members = connection.members().map(|members| members.with_degradations(connection, None));
+        self.ask(Needs::EXPLAIN, move |view| view.nodes(members.as_ref()))
     }
 
     /// `tartan plan -f` with these objects, which takes a tick.

@@ -109,7 +109,7 @@ const ROWS: &[Row] = &[
         .with("TARTAN_MESH_NODES", "1000"),
     row("gossip", "simulated meshes of 10 to 1,000 nodes: idle traffic grows at most logarithmically")
         .of("sim-integration", "costs::"),
-    row("health", "1,000 simulated agents: no write while idle, and one for each agent when a node is down")
+    row("health", "1,000 simulated agents: no write while idle, and none that agents watch when 40 nodes fail")
         .of("sim-integration", "health::")
         .with("TARTAN_HEALTH_AGENTS", "1000"),
     row("relays", "nodes cut off from each other in a mesh: others relay within 3 s, with each encryption")

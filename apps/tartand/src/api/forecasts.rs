@@ -28,7 +28,7 @@ impl SocketApi {
         if objects.is_empty() {
             return self.answer(Needs::PLAN, move |view| view.plan(&objects));
         }
-        let (needs, members) = (Needs::PLAN.and(Needs::CONNECTIONS), self.cluster.members());
+        let (needs, members) = (Needs::PLAN.and(Needs::CONNECTIONS), self.members(None));
         let (plan, assumed, (before, connections)) = self.answer(needs, move |view| {
             let assumed = view.predict(&objects, members.as_ref())?;
             Ok((view.steps_to(&assumed.after), assumed, snapshot(view)))
@@ -43,7 +43,7 @@ impl SocketApi {
 
     /// Returns the traffic that these objects would cut although policies allow it.
     pub(super) fn outages(&self, objects: Vec<Object>) -> Result<Vec<ConditionRow>, Failure> {
-        let members = self.cluster.members();
+        let members = self.members(None);
         let assumed = self.answer(Needs::NOTHING, move |view| view.predict(&objects, members.as_ref()))?;
         // A change that would be rejected causes no outages.
         let outages = if assumed.refusal.is_some() { Vec::new() } else { outages::predict(&assumed) };

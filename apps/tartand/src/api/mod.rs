@@ -8,7 +8,7 @@ mod observer;
 mod outages;
 mod test_packet;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::thread;
@@ -23,7 +23,7 @@ use tartan_api::mesh::PasswordTest;
 use tartan_api::rpc::{Answer, Failure, FailureCode, Leave, Request};
 use tartan_api::verb::{Action, Applied, LeaveResult};
 use tartan_decide::query;
-use tartan_model::{NodeName, Runtime};
+use tartan_model::{NodeId, NodeName, Runtime};
 use tartan_objects::object::{Object, ObjectKey, ObjectKind, PolicyObjectKind};
 use tartan_rpc::{Client, Handler};
 
@@ -95,7 +95,7 @@ impl SocketApi {
             Request::Gc(Gc { list, valid }) => self.pod(|reply| PodRequest::Gc { list, valid, reply }),
             Request::Check(check) => self.pod(|reply| PodRequest::Check { check, netns, reply }),
             Request::Ready { network } => self.ask(Needs::NOTHING, move |view| view.admits(&network)),
-            Request::Status => self.ask_with_members(Needs::STATUS, |view, members| Ok(view.status(members))),
+            Request::Status => self.status(),
             Request::Nodes => self.ask_with_members(Needs::EXPLAIN, |view, members| Ok(view.nodes(members))),
             Request::Peers => self.peers(),
             Request::Endpoints => self.ask(Needs::DENIALS, |view| view.endpoints()),
@@ -211,14 +211,29 @@ impl SocketApi {
         Ok(ok(&self.answer(needs, answer)?))
     }
 
-    /// Like [`Self::ask`], but also passes the nodes whose agents are running. This thread fetches that list from the
-    /// cluster, so that the event loop does not block.
+    /// Reads which agents are running, and the degradations of `nodes`, or of all nodes if that is `None`.
+    fn members(&self, nodes: Option<&[NodeId]>) -> Option<Members> {
+        Some(self.cluster.members()?.with_degradations(self.cluster.as_ref(), nodes))
+    }
+
+    fn status(&self) -> Result<Answer, Failure> {
+        let members = self.cluster.members();
+        let (suspects, members) = self.answer(Needs::NOTHING, move |view| {
+            let suspects = ClusterHealth::new(view, members.as_ref()).suspects();
+            Ok((suspects, members))
+        })?;
+        let members = members.map(|it| it.with_degradations(self.cluster.as_ref(), Some(&suspects)));
+        self.ask(Needs::STATUS, move |view| Ok(view.status(members.as_ref())))
+    }
+
+    /// Like [`Self::ask`], but also passes the liveness and the degradations of all nodes. This thread fetches them from
+    /// the cluster, so that the event loop does not block.
     fn ask_with_members<T: Serialize + Send + 'static>(
         &self,
         needs: Needs,
         answer: impl FnOnce(&View<'_>, Option<&Members>) -> Result<T, Failure> + Send + 'static,
     ) -> Result<Answer, Failure> {
-        let members = self.cluster.members();
+        let members = self.members(None);
         self.ask(needs, move |view| answer(view, members.as_ref()))
     }
 
@@ -237,15 +252,30 @@ impl SocketApi {
             },
             Party::Node(_) | Party::Pod(_) => (None, None),
         };
+        let backends = Vec::from_iter(service.iter().flat_map(|it| &it.endpoints).map(SocketAddr::ip));
         let explain = move |view: &View<'_>, members: Option<&Members>| match &service {
             Some(targets) => view.explain_service(&asked, targets, members),
             None => view.explain(&asked, members),
         };
         let first = explain.clone();
-        let mut explained = self.answer(Needs::EXPLAIN, move |view| first(view, None))?;
+        let (mut explained, peers) = self.answer(Needs::EXPLAIN, move |view| {
+            let explained = first(view, None)?;
+            let ends = [explained.from, explained.to].into_iter().chain(backends);
+            Ok((explained, ClusterHealth::new(view, None).peers_at(ends)))
+        })?;
+        let mut is_suspect = explained.problem.is_some() || explained.hint.is_some();
+        if !is_suspect {
+            match self.cluster.degradations(peers.as_deref()) {
+                Some(found) => is_suspect = !found.is_empty(),
+                None => {
+                    explained.hint =
+                        Some("the health of other nodes is unknown; --probe sends a real packet".into())
+                }
+            }
+        }
         // Confirm a suspected problem with fresh data, which is too expensive to read for every query.
-        if explained.problem.is_some() || explained.hint.is_some() {
-            let members = self.cluster.members();
+        if is_suspect {
+            let members = self.members(peers.as_deref());
             explained = self.answer(Needs::STATUS, move |view| explain(view, members.as_ref()))?;
         }
         Ok(Explanation { hint: explained.hint.or(hint), ..explained })

@@ -4,7 +4,7 @@
 //! caller's thread, which waits for the result anyway. During an outage they must not queue up behind the agent's
 //! commands.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +15,7 @@ use tartan_api::mesh::MeshStatus;
 use tartan_api::rpc::Failure;
 use tartan_api::verb::{Action, ConditionRow, LeaveResult, ReleasedBlock};
 use tartan_decide::{Claim, Loan, Update};
-use tartan_model::{AttachmentKey, Cidr, Name, NetworkName, Node, NodeId, ProtocolNumber};
+use tartan_model::{AttachmentKey, Cidr, Name, NetworkName, Node, NodeCondition, NodeId, ProtocolNumber};
 use tartan_objects::calico::IpPool;
 use tartan_objects::endpoint::PublishedEndpoint;
 use tartan_objects::object::{Object, ObjectKind};
@@ -52,6 +52,8 @@ pub enum ClusterEvent {
     ClaimAnswered(Claim),
     /// A command has failed permanently, for the given reason.
     Rejected(String),
+    /// The store has begun or has ceased to refuse this node's [`Degradations`].
+    DegradationsRefused(bool),
     /// Another node has taken this node's name.
     NameLost(String),
     /// This node will join another mesh when its agent restarts.
@@ -89,6 +91,8 @@ pub enum OwnEntry {
 #[derive(Debug, Clone)]
 pub enum ClusterCommand {
     PublishNode(Node),
+    /// Replace this node's [`Degradations`]. Sent only if [`ClusterBackend::stores_degradations`] returns true.
+    PublishDegradations(Vec<NodeCondition>),
     PublishEndpoint(AttachmentKey, PublishedEndpoint),
     /// Delete the published entry of a pod's interface.
     WithdrawEndpoint(AttachmentKey),
@@ -132,13 +136,40 @@ impl LeaveDecision {
     }
 }
 
-/// The nodes whose agents are running.
+/// The conditions of degraded nodes that no agent watches. Commands read them on demand.
+///
+/// Most of them describe a peer, so one failure changes them on every other node.
+pub type Degradations = BTreeMap<NodeId, Vec<NodeCondition>>;
+
+/// Information about the other agents that is read from the store on demand.
 #[derive(Debug, Clone, Default)]
-pub struct Members(pub BTreeSet<NodeId>);
+pub struct Members {
+    /// The nodes whose agents are running.
+    pub alive: BTreeSet<NodeId>,
+    /// The degradations of the nodes that were requested. `None` if they could not be read.
+    degradations: Option<Degradations>,
+}
 
 impl Members {
     pub(crate) fn is_alive(&self, node: &NodeId) -> bool {
-        self.0.contains(node)
+        self.alive.contains(node)
+    }
+
+    /// Reads the degradations of `nodes`, or of all nodes if that is `None`.
+    #[must_use]
+    pub fn with_degradations(self, backend: &dyn ClusterBackend, nodes: Option<&[NodeId]>) -> Members {
+        Members { degradations: backend.degradations(nodes), ..self }
+    }
+
+    /// Returns a node's degradations, or `None` if they could not be read.
+    pub(crate) fn degradations_of(&self, node: &NodeId) -> Option<&[NodeCondition]> {
+        Some(self.degradations.as_ref()?.get(node).map_or(&[], Vec::as_slice))
+    }
+}
+
+impl FromIterator<NodeId> for Members {
+    fn from_iter<T: IntoIterator<Item = NodeId>>(alive: T) -> Members {
+        Members { alive: alive.into_iter().collect(), degradations: Some(Degradations::new()) }
     }
 }
 
@@ -173,7 +204,7 @@ pub struct KnownNode {
 /// The nodes that match a name or an ID.
 #[derive(Debug, Clone, Default)]
 pub struct KnownNodes {
-    pub nodes: std::collections::BTreeMap<NodeId, KnownNode>,
+    pub nodes: BTreeMap<NodeId, KnownNode>,
     /// The time since the agent detected data loss in the store. `None` if no entries are missing.
     pub lost: Option<std::time::Duration>,
 }
@@ -245,6 +276,17 @@ pub trait ClusterBackend: Send + Sync {
 
     /// Returns the nodes whose agents are running, or `None` if the store is unreachable.
     fn members(&self) -> Option<Members>;
+
+    /// Returns true if the store can keep [`Degradations`] without sending them to every agent. Otherwise they are part
+    /// of the node's entry.
+    fn stores_degradations(&self) -> bool {
+        false
+    }
+
+    /// Reads the degradations of `nodes`, or of all nodes if that is `None`. Returns `None` if the request fails.
+    fn degradations(&self, _nodes: Option<&[NodeId]>) -> Option<Degradations> {
+        Some(Degradations::new())
+    }
 
     /// Returns true if the store is reachable. Much cheaper than [`ClusterBackend::members`].
     fn is_reachable(&self) -> bool;

@@ -5,6 +5,7 @@ mod backend;
 mod barrier;
 mod entry;
 mod gossip;
+mod health;
 mod hold;
 #[cfg(feature = "kubernetes")]
 pub mod kube;
@@ -26,9 +27,9 @@ use tartan_model::{AttachmentKey, Family, HealthSummary, NetworkName, Node};
 pub(crate) use admission::Admission;
 pub use admission::{Proposal, Refusal, Revision, Verdict};
 pub use backend::{
-    BarrierAck, BarrierId, ClusterBackend, ClusterCommand, ClusterEvent, ClusterNote, EventSink,
-    IdentityTaken, KnownNode, KnownNodes, KubeFindings, LeaveDecision, Members, MeshControl, MeshCounters,
-    MeshDrops, NodeHealth, OwnEntry, RemoveNodeError, ServiceTargets, Unconfirmed,
+    BarrierAck, BarrierId, ClusterBackend, ClusterCommand, ClusterEvent, ClusterNote, Degradations,
+    EventSink, IdentityTaken, KnownNode, KnownNodes, KubeFindings, LeaveDecision, Members, MeshControl,
+    MeshCounters, MeshDrops, NodeHealth, OwnEntry, RemoveNodeError, ServiceTargets, Unconfirmed,
 };
 pub use leave::LeaveRequest;
 pub use start::start;
@@ -36,6 +37,7 @@ pub use start::start;
 use crate::installation::Installation;
 use crate::state::NodeState;
 use barrier::Barriers;
+use health::OwnHealth;
 use leave::LeaveProcess;
 use published::Published;
 
@@ -61,8 +63,7 @@ pub struct ClusterSync {
     /// A summary of the entries that the store has lost and that the agent keeps in memory, and the time of detection.
     remembered: Option<(String, Instant)>,
     node: Published<Node>,
-    /// The health to publish. While this is `None`, the health that the previous agent published is kept.
-    health: Option<Box<HealthSummary>>,
+    health: OwnHealth,
     endpoints: BTreeMap<AttachmentKey, Published<tartan_objects::endpoint::PublishedEndpoint>>,
     /// The block claims in progress. There is at most one for each network and address family.
     claiming: BTreeSet<(NetworkName, Family)>,
@@ -89,7 +90,7 @@ impl ClusterSync {
             unreadable: Vec::new(),
             remembered: None,
             node: Published::default(),
-            health: None,
+            health: OwnHealth::default(),
             endpoints: BTreeMap::new(),
             claiming: BTreeSet::new(),
             borrowing: BTreeMap::new(),
@@ -146,7 +147,10 @@ impl ClusterSync {
                 self.connection = Err(error);
             }
             ClusterEvent::LostEntries(summary) => self.note_remembered(summary, state, now),
-            ClusterEvent::Lost(OwnEntry::Node) => self.node.mark_lost(),
+            ClusterEvent::Lost(OwnEntry::Node) => {
+                self.node.mark_lost();
+                self.health.forget_sent();
+            }
             ClusterEvent::Lost(OwnEntry::Endpoint(key)) => {
                 if let Some(published) = self.endpoints.get_mut(&key) {
                     published.mark_lost();
@@ -157,6 +161,10 @@ impl ClusterSync {
                 state.mark_dirty(Scope::Network(claim.network));
             }
             ClusterEvent::Rejected(reason) => state.record_error(format!("the store: {reason}")),
+            ClusterEvent::DegradationsRefused(is_refused) => {
+                self.health.is_refused = is_refused;
+                self.republish_node();
+            }
             ClusterEvent::NameLost(reason) => self.exit = Some(Exit::NameLost(reason)),
             ClusterEvent::MeshChanged => self.exit = Some(Exit::MeshChanged),
             ClusterEvent::Barrier(barrier) => self.barriers.add(barrier, now),
@@ -209,6 +217,9 @@ impl ClusterSync {
         if let Some(summary) = &summary {
             state.set_last_error(summary.clone());
         }
+        if summary.is_none() || self.remembered.is_none() {
+            self.health.forget_sent();
+        }
         let since = self.remembered.as_ref().map_or(now, |(_, since)| *since);
         self.remembered = summary.map(|summary| (summary, since));
         self.node.forget_sent();
@@ -243,7 +254,7 @@ impl ClusterSync {
 
     /// Sets this node's health. The next reconciliation publishes it, unless the store already has the same value.
     pub(crate) fn set_health(&mut self, health: HealthSummary) {
-        self.health = Some(Box::new(health));
+        self.health.set(health, self.backend.stores_degradations());
         self.republish_node();
     }
 
@@ -254,7 +265,7 @@ impl ClusterSync {
     }
 
     fn publish_node(&mut self, node: Node) {
-        let health = self.health.clone().or_else(|| self.node.observed()?.health.clone());
+        let health = self.health.summary().or_else(|| self.node.observed()?.health.clone());
         self.node.set_desired(Some(Node { health, ..node }));
     }
 
@@ -273,6 +284,9 @@ impl ClusterSync {
     pub(crate) fn reconcile(&mut self) {
         if self.is_leaving() {
             return;
+        }
+        if let Some(degradations) = self.health.take_unsent() {
+            self.backend.send(ClusterCommand::PublishDegradations(degradations));
         }
         if let Some(Some(node)) = self.node.take_difference() {
             self.backend.send(ClusterCommand::PublishNode(node));

@@ -1,6 +1,6 @@
 //! Decides when this node's health is assessed, and when a change of it is published.
 //!
-//! Every write reaches every agent. So a problem is published only if it lasts, and writes are rate-limited.
+//! A write may reach every agent. So a problem is published only if it lasts, and writes are rate-limited.
 
 use std::time::{Duration, Instant};
 
@@ -83,7 +83,7 @@ mod tests {
     fn summary(messages: &[&str]) -> HealthSummary {
         let condition =
             |message: &&str| NodeCondition { message: (*message).into(), ..NodeCondition::default() };
-        HealthSummary { conditions: messages.iter().map(condition).collect(), has_password: false }
+        HealthSummary { conditions: messages.iter().map(condition).collect(), ..HealthSummary::default() }
     }
 
     /// Simulates a publisher for `seconds`, with `at` giving the summary at each time. Returns the seconds at which it

@@ -22,7 +22,9 @@ pub(super) struct Unreachable {
 impl Unreachable {
     /// Publishes the list if it has changed, at most once per [`PUBLISH_INTERVAL`].
     pub(super) fn publish(&mut self, state: &mut NodeState, now: Instant) {
-        let peers = state.world().peers.unreachable();
+        let world = state.world();
+        // Every change is sent to all agents, and only the choice of a relay depends on the list.
+        let peers = if world.networks.has_relays() { world.peers.unreachable() } else { Vec::new() };
         self.is_outdated = peers != self.published;
         if self.is_outdated && self.next.is_none_or(|at| now >= at) {
             state.apply(Update::Unreachable(peers.clone()));

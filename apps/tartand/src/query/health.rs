@@ -1,6 +1,7 @@
 //! The health of all nodes: this node's own conditions, and the summaries that other nodes have published.
 
 use std::cell::OnceCell;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use tartan_api::verb::ConditionRow;
@@ -9,7 +10,7 @@ use tartan_model::{Code, CutTraffic, Family, HealthState, HealthSummary, Node, N
 use tartan_probe::Health;
 
 use crate::cluster::Members;
-use crate::monitor::{Conditions, Report};
+use crate::monitor::{Conditions, MAX_NAMED_PEERS, Report};
 use crate::query::View;
 
 pub(crate) struct ClusterHealth<'a> {
@@ -32,13 +33,39 @@ impl<'a> ClusterHealth<'a> {
     pub(crate) fn summary(view: &View<'_>) -> HealthSummary {
         // Assume that all peers are running: any node that reads the summary is, so from its point of view this node is
         // isolated if no peer answers.
-        let all = || Members(view.state.world().peers.iter().map(|peer| peer.id).collect());
+        let all = || Members::from_iter(view.state.world().peers.iter().map(|peer| peer.id));
         let members = view.needs_members().then(all);
         let reports = view.lasting_conditions(members.as_ref()).into_iter();
         let mut conditions: Vec<NodeCondition> =
             reports.filter(|it| it.code.is_published()).map(published).collect();
         conditions.sort_by_key(|it| (!it.is_unhealthy, it.cuts.as_ref().is_none_or(|cuts| cuts.is_probed)));
-        HealthSummary { conditions, has_password: view.installation.has_password() }.truncated()
+        let has_password = view.installation.has_password();
+        HealthSummary { conditions, has_password, omits_degradations: false }.truncated()
+    }
+
+    /// Returns the first peers whose degradations `tartan status` needs. A peer that has no path to this node does not
+    /// answer its probes, so the others can be skipped.
+    pub(crate) fn suspects(&self) -> Vec<NodeId> {
+        let View { state, prober, .. } = self.view;
+        let is_suspect =
+            |peer: &NodeId| self.omits_degradations(peer) && prober.engine().health(peer) != Health::Works;
+        let mut peers = Vec::from_iter(state.world().peers.iter().map(|peer| peer.id).filter(is_suspect));
+        peers.sort_by_key(|peer| prober.has_path(peer) && !prober.is_silent(peer));
+        peers.truncate(MAX_NAMED_PEERS);
+        peers
+    }
+
+    /// Returns the peers whose degradations `tartan explain` needs for connections among these addresses. Returns
+    /// `None` if there are so many that it is cheaper to read those of all nodes.
+    pub(crate) fn peers_at(&self, addresses: impl IntoIterator<Item = IpAddr>) -> Option<Vec<NodeId>> {
+        let nodes =
+            addresses.into_iter().filter_map(|address| query::node_at(self.view.state.world(), address));
+        let peers: BTreeSet<NodeId> = nodes.filter(|node| self.omits_degradations(node)).collect();
+        (peers.len() <= MAX_NAMED_PEERS).then(|| Vec::from_iter(peers))
+    }
+
+    fn omits_degradations(&self, peer: &NodeId) -> bool {
+        self.summary_of(peer).is_some_and(|summary| summary.omits_degradations)
     }
 
     fn own_conditions(&self) -> Vec<NodeCondition> {
@@ -51,7 +78,7 @@ impl<'a> ClusterHealth<'a> {
 
     /// Returns a peer's published health. Returns `None` if it may be outdated, because the peer's agent is down or the
     /// store is unreachable.
-    fn published(&self, node: &NodeId) -> Option<&'a HealthSummary> {
+    fn summary_of(&self, node: &NodeId) -> Option<&'a HealthSummary> {
         self.view
             .state
             .world()
@@ -62,10 +89,18 @@ impl<'a> ClusterHealth<'a> {
             .filter(|_| !self.is_down(node) && self.view.cluster.connection().is_ok())
     }
 
+    /// Returns the conditions that a peer has published, worst first, or `None` if its health is unknown.
+    fn published(&self, node: &NodeId) -> Option<Vec<&'a NodeCondition>> {
+        let summary = self.summary_of(node)?;
+        let members = self.members.filter(|_| summary.omits_degradations);
+        let degradations = members.map_or(Some(&[][..]), |members| members.degradations_of(node));
+        let is_known = degradations.is_some() || !summary.conditions.is_empty();
+        is_known.then(|| summary.conditions.iter().chain(degradations.unwrap_or_default()).collect())
+    }
+
     /// Returns the state and the conditions of a node, for `tartan nodes`.
     pub(crate) fn of_node(&self, node: &NodeId) -> (HealthState, Vec<ConditionRow>) {
-        let own = (*node == self.view.state.world().local.id())
-            .then(|| HealthSummary { conditions: self.own_conditions(), has_password: false });
+        let own = (*node == self.view.state.world().local.id()).then(|| self.own_conditions());
         if self.view.state.world().peers.get(node).is_some_and(Node::runs_flannel) {
             let row = ConditionRow {
                 code: Code::RunsFlannel.to_string(),
@@ -75,7 +110,8 @@ impl<'a> ClusterHealth<'a> {
             return (HealthState::Unknown, vec![row]);
         }
         let is_connected = self.view.is_connected(self.members.is_some());
-        let Some(summary) = own.as_ref().or_else(|| self.published(node).filter(|_| is_connected)) else {
+        let own = own.as_ref().map(Vec::from_iter);
+        let Some(conditions) = own.or_else(|| self.published(node).filter(|_| is_connected)) else {
             return (HealthState::Unknown, Vec::new());
         };
         let row = |it: &NodeCondition| ConditionRow {
@@ -83,8 +119,8 @@ impl<'a> ClusterHealth<'a> {
             message: it.message.clone(),
             count: it.count,
         };
-        let state = if is_connected { summary.state() } else { HealthState::Unknown };
-        (state, summary.conditions.iter().map(row).collect())
+        let state = if is_connected { HealthState::of(conditions.clone()) } else { HealthState::Unknown };
+        (state, conditions.into_iter().map(row).collect())
     }
 
     /// Returns the facts about a node that are needed to predict the outages of a change.
@@ -100,7 +136,7 @@ impl<'a> ClusterHealth<'a> {
             is_alive: !self.is_down(node),
             is_reached: self.view.prober.has_path(node) && !self.view.prober.is_silent(node),
             has_password: has_key.or(has_password),
-            state: self.published(node).map_or(HealthState::Unknown, HealthSummary::state),
+            state: self.published(node).map_or(HealthState::Unknown, HealthState::of),
         }
     }
 
@@ -132,7 +168,7 @@ impl<'a> ClusterHealth<'a> {
     fn concern(&self, peer: &NodeId) -> Option<&'a NodeCondition> {
         let this = self.view.state.world().local.id();
         let answers = self.view.prober.engine().health(peer) == Health::Works;
-        self.published(peer)?.conditions.iter().find(|condition| match &condition.cuts {
+        self.published(peer)?.into_iter().find(|condition| match &condition.cuts {
             Some(CutTraffic { is_probed: true, .. }) => condition.is_unhealthy && !answers,
             Some(CutTraffic { peer: Some(cut), .. }) if *cut == this => true,
             _ => condition.is_unhealthy,
@@ -188,14 +224,14 @@ impl<'a> ClusterHealth<'a> {
         // results instead.
         let has_own_probes = [one, other].contains(&this);
         [(one, other), (other, one)].into_iter().find_map(|(node, far_end)| {
-            let conditions = if node == this { own } else { &self.published(&node)?.conditions };
+            let conditions = if node == this { Vec::from_iter(own) } else { self.published(&node)? };
             let is_cause = |condition: &&NodeCondition| {
                 condition
                     .cuts
                     .as_ref()
                     .is_some_and(|cuts| !(cuts.is_probed && has_own_probes) && affects(cuts, far_end))
             };
-            let cause = conditions.iter().find(is_cause)?;
+            let cause = conditions.into_iter().find(is_cause)?;
             Some(format!("node {}: {}", world.peers.name_of(&node), cause.message))
         })
     }
@@ -228,10 +264,10 @@ impl<'a> ClusterHealth<'a> {
                 return firewall
                     .or_else(|| Some(format!("node {name}: {}", self.view.conntrack.usage.shortage()?)));
             }
-            let Some(summary) = self.published(&node) else {
+            let Some(conditions) = self.published(&node) else {
                 return Some(format!("the health of node {name} is unknown; --probe sends a real packet"));
             };
-            let mut conditions = summary.conditions.iter();
+            let mut conditions = conditions.into_iter();
             let cause =
                 conditions.find(|it| it.is_unhealthy || it.code == Code::ConntrackTableFull.as_str())?;
             Some(format!(

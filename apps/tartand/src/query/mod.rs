@@ -78,7 +78,7 @@ impl Query {
 
 impl View<'_> {
     /// Returns the rows of `tartan nodes`.
-    pub(crate) fn nodes(&self, members: Option<&Members>) -> Vec<NodeRow> {
+    pub fn nodes(&self, members: Option<&Members>) -> Vec<NodeRow> {
         let health = ClusterHealth::new(self, members);
         let rows =
             query::report_nodes(self.state.world(), |id| members.is_some_and(|members| members.is_alive(id)));

@@ -73,7 +73,7 @@ pub(super) fn set_path_state(world: &mut World, peer: NodeId, path: Path, state:
 
 /// Returns the scopes of the peers whose path depends on which nodes can act as a relay.
 fn relayed_peers(world: &World) -> impl Iterator<Item = Scope> {
-    let has_relays = world.networks.iter().any(|network| network.paths.contains(&Path::Relay));
+    let has_relays = world.networks.has_relays();
     world.peers.silent().filter(move |_| has_relays).map(Scope::Peer)
 }
 

@@ -35,6 +35,11 @@ pub struct Networks {
 }
 
 impl Networks {
+    /// Returns true if some network may send packets through a third node.
+    pub fn has_relays(&self) -> bool {
+        self.iter().any(|network| network.paths.contains(&Path::Relay))
+    }
+
     /// Returns the networks in the order of their names.
     pub fn iter(&self) -> impl Iterator<Item = &Network> {
         self.effective.values()

@@ -73,7 +73,7 @@ pub fn sleeve_setup(world: &World) -> Option<SleeveSetup> {
     let segment =
         world.networks.segment(&world.local).filter(|network| paths::may_take_sleeve(world, network));
     let mut macs = segment.map(|_| world.workloads.claims().macs_by_node()).unwrap_or_default();
-    let may_relay = world.networks.iter().any(|network| network.paths.contains(&Path::Relay));
+    let may_relay = world.networks.has_relays();
     let peers = world.peers.iter().filter_map(|peer| {
         let reached = sleeve_peer(world, &own, peer)?;
         let path = segment.and_then(|network| segment::segment_path(world, network, &own, peer)?.selected);

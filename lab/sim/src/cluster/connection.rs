@@ -5,7 +5,7 @@ use tartan_api::verb::{Action, LeaveResult};
 use tartan_decide::Update;
 use tartan_model::NodeId;
 use tartan_objects::object::{Object, ObjectKind};
-use tartand::cluster::{ClusterBackend, ClusterCommand, KnownNodes, Members, RemoveNodeError};
+use tartand::cluster::{ClusterBackend, ClusterCommand, Degradations, KnownNodes, Members, RemoveNodeError};
 
 use super::MemoryCluster;
 use super::state::{Reachability, Write};
@@ -44,7 +44,20 @@ impl ClusterBackend for Connection {
     }
 
     fn members(&self) -> Option<Members> {
-        self.is_reachable().then(|| Members(self.cluster.state().living()))
+        self.is_reachable().then(|| Members::from_iter(self.cluster.state().living()))
+    }
+
+    fn stores_degradations(&self) -> bool {
+        true
+    }
+
+    fn degradations(&self, nodes: Option<&[NodeId]>) -> Option<Degradations> {
+        self.check_reachable().ok()?;
+        let mut found = self.cluster.state().degradations.clone();
+        found.retain(|node, conditions| {
+            !conditions.is_empty() && nodes.is_none_or(|nodes| nodes.contains(node))
+        });
+        Some(found)
     }
 
     fn is_reachable(&self) -> bool {

@@ -162,6 +162,11 @@ impl MemoryCluster {
         self.state().traffic
     }
 
+    /// Returns the number of writes to entries that all agents watch.
+    pub fn broadcasts(&self) -> usize {
+        self.state().broadcasts
+    }
+
     /// Whether an agent was sent something since this was last asked.
     pub(crate) fn take_news(&self, node: &NodeId) -> bool {
         self.state().take_news(node)

@@ -9,7 +9,9 @@ use tartan_decide::Update;
 use tartan_model::{NodeId, NodeName};
 use tartan_objects::object::{Object, ObjectKey, ObjectKind};
 use tartan_store::{BlockKey, EntryKey};
-use tartand::cluster::{BarrierAck, BarrierId, ClusterCommand, ClusterEvent, EventSink, OwnEntry};
+use tartand::cluster::{
+    BarrierAck, BarrierId, ClusterCommand, ClusterEvent, Degradations, EventSink, OwnEntry,
+};
 use tartand::node::Identity;
 
 use super::entry::{absence, key_of};
@@ -56,6 +58,9 @@ struct Lease {
 pub(super) struct State {
     pub(super) now: Instant,
     pub(super) traffic: Traffic,
+    /// The number of changes that were sent to all agents.
+    pub(super) broadcasts: usize,
+    pub(super) degradations: Degradations,
     pub(super) reachability: Reachability,
     /// Agents are told that they hear of their own Pods only.
     pub(super) reports_own_pods: bool,
@@ -74,6 +79,8 @@ impl State {
         State {
             now,
             traffic: Traffic::default(),
+            broadcasts: 0,
+            degradations: Degradations::new(),
             reachability: Reachability::Available,
             reports_own_pods: false,
             writes: VecDeque::new(),
@@ -131,6 +138,7 @@ impl State {
     }
 
     fn report_to_all(&mut self, event: impl Fn() -> ClusterEvent) {
+        self.broadcasts += 1;
         for node in self.followers() {
             self.report(&node, event());
         }

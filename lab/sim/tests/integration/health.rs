@@ -4,12 +4,19 @@ use std::env;
 
 use tartan_dataplane::{Link, LinkKind};
 use tartan_decide::PathState;
-use tartan_model::{HealthState, IfName, Mac, Mtu, PathFault, SleeveEnd};
-use tartan_sim::Simulation;
+use tartan_model::{HealthState, IfName, Mac, Mtu, NodeId, PathFault, SleeveEnd};
+use tartan_sim::{Simulation, TestAgent};
 use tartand::tunnel::{PeerStatus, TunnelEvent, TunnelStatus};
 
 const NETWORK: &str = "{apiVersion: tartan.dev/v1alpha1, kind: ClusterNetwork, metadata: {name: default}, \
     spec: {pools: [{cidr: 10.64.0.0/13, blockSize: 24}], paths: [sleeve, vxlan]}}";
+
+/// The number of nodes that fail together.
+const RACK: usize = 40;
+
+fn many() -> u16 {
+    env::var("TARTAN_HEALTH_AGENTS").map_or(60, |text| text.parse().expect("a number"))
+}
 
 fn start(agents: u16) -> Simulation {
     let mut simulation = Simulation::start(agents, 7);
@@ -44,8 +51,7 @@ fn writes_in_a_minute(simulation: &mut Simulation) -> usize {
 
 #[test]
 fn health_is_written_only_when_it_changes_and_once_for_each_node_that_notices() {
-    let many = env::var("TARTAN_HEALTH_AGENTS").map_or(60, |text| text.parse().expect("a number"));
-    for agents in [10, many] {
+    for agents in [10, many()] {
         let mut simulation = start(agents);
         assert_eq!(simulation.agents[1].status().state, HealthState::Healthy);
         assert_eq!(writes_in_a_minute(&mut simulation), 0, "{agents} idle agents");
@@ -60,4 +66,37 @@ fn health_is_written_only_when_it_changes_and_once_for_each_node_that_notices() 
         assert_eq!(simulation.agents[1].status().state, HealthState::Degraded);
         assert_eq!(writes_in_a_minute(&mut simulation), 0, "one of {agents} stays down");
     }
+}
+
+#[test]
+fn a_failed_rack_causes_no_write_that_all_agents_receive() {
+    let agents = many();
+    let mut simulation = start(agents);
+    let before = simulation.cluster.broadcasts();
+    let (dead, others) = simulation.agents.split_at_mut(RACK);
+    dead.iter_mut().for_each(TestAgent::kill);
+    let (dead, observer): (Vec<NodeId>, _) = (dead.iter().map(TestAgent::id).collect(), others[1].id());
+    // Agents probe idle peers in turn, so they find the failed nodes a few at a time.
+    let mut report = |fault, state| {
+        for some in dead.chunks(5) {
+            for agent in &mut simulation.agents[RACK..] {
+                for peer in some {
+                    let path = PathState { fault, mtu: None };
+                    agent.report_tunnel(TunnelEvent::Peer(
+                        *peer,
+                        PeerStatus { path, ..PeerStatus::default() },
+                    ));
+                }
+            }
+            simulation.wait(5);
+        }
+        simulation.wait(30);
+        let rows = simulation.agents[RACK].nodes();
+        let row = |node: &NodeId| rows.iter().find(|row| row.id == *node).unwrap();
+        assert!(dead.iter().map(row).all(|row| !row.alive && row.state == HealthState::Unknown));
+        assert_eq!(row(&observer).state, state, "{:?}", row(&observer).conditions);
+        assert_eq!(simulation.cluster.broadcasts(), before, "{RACK} of {agents} nodes, fault {fault:?}");
+    };
+    report(Some(PathFault::NoAnswer), HealthState::Degraded);
+    report(None, HealthState::Healthy);
 }

@@ -335,6 +335,8 @@ impl Member {
                 }
             }
             ClusterCommand::Borrow(loan) => self.borrow(loan, now),
+            // In a mesh, degradations are part of the node's entry.
+            ClusterCommand::PublishDegradations(_) => {}
             ClusterCommand::Lend(loan, is_granted) => self.handle(Input::Lend { loan, is_granted }, now),
             ClusterCommand::Leave(decision) => self.leave(&decision, now),
         }

@@ -177,7 +177,7 @@ impl ClusterBackend for GossipCluster {
         let status = view.status.as_ref().filter(|status| status.is_member)?;
         let is_alive = |it: &&MemberStatus| matches!(it.state, MemberState::Alive | MemberState::Suspect);
         let alive = status.members.iter().filter(is_alive).map(|member| member.node);
-        Some(Members(alive.chain([self.id]).collect()))
+        Some(alive.chain([self.id]).collect())
     }
 
     fn is_reachable(&self) -> bool {

@@ -58,7 +58,7 @@ impl Heartbeats {
             leases.take(found, Instant::now());
         }
         let alive = nodes.into_iter().filter(|(name, _)| leases.is_valid(name, Instant::now()));
-        Some(Members(alive.map(|(_, id)| id).collect()))
+        Some(alive.map(|(_, id)| id).collect())
     }
 }
 

@@ -7,6 +7,7 @@ mod acceptance;
 mod backends;
 mod blocks;
 mod connection;
+mod degradations;
 mod flannel;
 mod load_balancer;
 mod members;
@@ -41,7 +42,7 @@ use tracing::{error, warn};
 
 use crate::cluster::entry::not_found;
 use crate::cluster::{
-    ClusterBackend, ClusterCommand, EventSink, IdentityTaken, KnownNodes, Members, NodeHealth,
+    ClusterBackend, ClusterCommand, Degradations, EventSink, IdentityTaken, KnownNodes, Members, NodeHealth,
     RemoveNodeError, ServiceTargets, Unconfirmed, Verdict,
 };
 use crate::node::Identity;
@@ -147,6 +148,17 @@ impl ClusterBackend for KubeCluster {
     fn members(&self) -> Option<Members> {
         let nodes = self.reader.lock().node_ids();
         self.heartbeats.members(&self.client, nodes)
+    }
+
+    fn stores_degradations(&self) -> bool {
+        true
+    }
+
+    fn degradations(&self, nodes: Option<&[tartan_model::NodeId]>) -> Option<Degradations> {
+        let log = |error: &KubeError| {
+            tracing::warn!("cannot read the Leases of degraded nodes: {}", error_chain(error))
+        };
+        degradations::read(&self.client, nodes).inspect_err(log).ok()
     }
 
     fn is_reachable(&self) -> bool {

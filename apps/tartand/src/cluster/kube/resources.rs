@@ -40,7 +40,7 @@ pub(super) fn heartbeats() -> Resource {
     Resource::builtin("/apis/coordination.k8s.io/v1", "leases").in_namespace("kube-node-lease")
 }
 
-/// The Leases for leader election among the agents.
+/// The Leases that agents write: for leader election, and for the conditions of degraded nodes.
 pub(super) fn own_leases() -> Resource {
     Resource::builtin("/apis/coordination.k8s.io/v1", "leases").in_namespace("tartan-system")
 }

@@ -15,6 +15,7 @@ use tracing::{info, warn};
 
 use crate::cluster::kube::blocks::{BlockTask, Blocks};
 use crate::cluster::kube::connection::Connection;
+use crate::cluster::kube::degradations::OwnDegradations;
 use crate::cluster::kube::networks::Networks;
 use crate::cluster::kube::nodes::AddressSources;
 use crate::cluster::kube::notices::{Notice, Notices};
@@ -72,6 +73,7 @@ pub(super) struct Writer {
     node: Option<Box<KubeNode>>,
     flannel: Option<Vni>,
     own: OwnObjects,
+    degradations: OwnDegradations,
     networks: Networks,
     blocks: Blocks,
     notices: Notices,
@@ -86,6 +88,7 @@ impl Writer {
     pub(super) fn new(identity: Identity, client: KubeClient, connection: Arc<Connection>) -> Writer {
         Writer {
             own: OwnObjects::new(identity.id),
+            degradations: OwnDegradations::new(identity.id),
             networks: Networks::default(),
             blocks: Blocks::new(identity.clone()),
             identity,
@@ -127,6 +130,10 @@ impl Writer {
         match write {
             Write::Command(command) => self.take_command(command),
             Write::Node(node) => {
+                let uid = |node: &KubeNode| node.metadata.uid.clone();
+                if self.node.as_deref().map(uid) != node.as_deref().map(uid) {
+                    self.degradations.note_new_owner(now);
+                }
                 self.node = node;
                 if let Some(node) = &self.node {
                     self.blocks.set_pod_cidrs(node.pod_cidrs(), &self.connection);
@@ -161,6 +168,9 @@ impl Writer {
     fn take_command(&mut self, command: ClusterCommand) {
         match command {
             ClusterCommand::PublishNode(node) => self.own.publish_node(node),
+            ClusterCommand::PublishDegradations(conditions) => {
+                self.degradations.set(conditions, Instant::now())
+            }
             ClusterCommand::PublishEndpoint(key, endpoint) => self.own.publish_endpoint(key, Some(endpoint)),
             ClusterCommand::WithdrawEndpoint(key) => self.own.publish_endpoint(key, None),
             ClusterCommand::ClaimBlock(claim) => self.blocks.add(BlockTask::Claim(claim)),
@@ -182,7 +192,14 @@ impl Writer {
         let notices = notices.map(|due| self.notices_at.map_or(due, |at| at.max(due)));
         let networks = self.networks.has_lost().then_some(now);
         // Include `retry_at`, so that a failed write is retried even if nothing else is due.
-        let due = [self.own.due(now), self.blocks.due(now), networks, notices, self.retry_at];
+        let due = [
+            self.own.due(now),
+            self.blocks.due(now),
+            networks,
+            notices,
+            self.degradations.due(),
+            self.retry_at,
+        ];
         let due = due.into_iter().flatten().min()?;
         Some(self.retry_at.map_or(due, |at| at.max(due)))
     }
@@ -196,6 +213,9 @@ impl Writer {
         if self.client.is_reachable() {
             let outcome = self.write_objects(&node, now);
             self.note_outcome(outcome, now);
+            if let Some(event) = self.degradations.write_if_due(&self.client, &node, now) {
+                self.connection.report(event);
+            }
             if self.retry_at.is_none() && !is_early(self.notices_at) {
                 let outcome = self.notices.write(&self.client, &node, self.own.state(), now);
                 self.notices_at = outcome.err().map(|error| {
@@ -265,12 +285,16 @@ impl Writer {
         self.connection.report(ClusterEvent::Left(outcome));
     }
 
-    /// Deletes all of this node's objects. The NodeState goes last, because other agents know the node through it.
+    /// Deletes all of this node's objects. The NodeState outlasts the blocks and pods, because other agents know the node through it.
     fn delete_own(&self) -> Result<Vec<ReleasedBlock>, KubeError> {
         let name = self.identity.name.as_str();
         let blocks = self.blocks.delete_all(&self.client)?;
         self.client.delete(&resources::node_endpoints(), name, None)?;
         self.client.delete(&resources::node_states(), name, None)?;
+        // Nobody reads the Lease of a node that has left, so a failure must not keep the node from leaving.
+        if let Err(error) = self.degradations.delete(&self.client) {
+            warn!("cannot delete this node's Lease: {}", error_chain(&error));
+        }
         info!("this node left the cluster and released {} blocks", blocks.len());
         Ok(blocks)
     }

@@ -26,12 +26,13 @@ use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::{Action, LeaveResult};
 use tartan_model::NodeId;
 use tartan_objects::object::{Object, ObjectKind};
-use tartan_store::{EntryKey, Lease, Sqlite, Store, StoreError};
+use tartan_store::{DEGRADATIONS, Entry, EntryKey, Lease, Sqlite, Store, StoreError, degradations_key};
 use tartan_store_etcd::{Etcd, EtcdUrl};
 use tracing::{error, warn};
 
 use crate::cluster::{
-    ClusterBackend, ClusterCommand, EventSink, KnownNodes, Members, RemoveNodeError, Unconfirmed,
+    ClusterBackend, ClusterCommand, Degradations, EventSink, KnownNodes, Members, RemoveNodeError,
+    Unconfirmed,
 };
 use crate::config::EtcdKeys;
 use crate::metrics::Metrics;
@@ -160,6 +161,25 @@ impl ClusterBackend for KvCluster {
         self.store.leases().ok().map(|leases| live_members(&leases))
     }
 
+    fn stores_degradations(&self) -> bool {
+        true
+    }
+
+    fn degradations(&self, nodes: Option<&[NodeId]>) -> Option<Degradations> {
+        let get = |node: &NodeId| self.store.get(&degradations_key(*node)).transpose();
+        let entries = match nodes {
+            Some(nodes) => nodes.iter().filter_map(get).collect(),
+            None => self.store.list(DEGRADATIONS).map(|listing| listing.entries),
+        };
+        let parse = |entry: Entry| {
+            Some((
+                entry.key.strip_prefix(DEGRADATIONS)?.parse().ok()?,
+                serde_json::from_slice(&entry.value).ok()?,
+            ))
+        };
+        Some(entries.ok()?.into_iter().filter_map(parse).collect())
+    }
+
     fn is_reachable(&self) -> bool {
         self.store.get(&EntryKey::Node(self.id).to_string()).is_ok()
     }
@@ -213,7 +233,7 @@ impl ClusterBackend for KvCluster {
 /// Returns the nodes that hold an unexpired lease.
 fn live_members(leases: &[Lease]) -> Members {
     let alive = leases.iter().filter(|lease| lease.expires_in.is_some());
-    Members(alive.filter_map(|lease| lease.holder.parse().ok()).collect())
+    alive.filter_map(|lease| lease.holder.parse().ok()).collect()
 }
 
 /// Formats an error with its causes. The store's URL is omitted for etcd, whose errors already name the server.

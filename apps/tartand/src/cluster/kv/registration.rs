@@ -8,15 +8,16 @@ use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use tartan_model::{Node, NodeId, NodeName};
 use tartan_store::{
-    Durability, Entry, EntryKey, Expect, Lease, NODES, Owner, Store, StoreError, machine_key,
+    Durability, Entry, EntryKey, Expect, Lease, NODES, Owner, Store, StoreError, degradations_key,
+    machine_key,
 };
 use thiserror::Error;
 use tracing::{info, warn};
 
+use crate::cluster::IdentityTaken;
 use crate::cluster::entry::encode;
 use crate::cluster::kv::barrier::{ANSWERS, PRIVATE_ANSWERS, WAITS};
 use crate::cluster::kv::{LEASE, live_members};
-use crate::cluster::{IdentityTaken, Members};
 use crate::machine::{Fingerprint, FingerprintMatch};
 use crate::node::Identity;
 
@@ -183,7 +184,7 @@ fn forget_barriers(id: NodeId, store: &dyn Store) -> Result<(), StoreError> {
 /// Takes over the blocks of previous nodes with this node's name, and deletes their other entries. Live nodes are
 /// skipped, because they have been renamed.
 fn inherit(identity: &Identity, store: &dyn Store) -> anyhow::Result<()> {
-    let Members(living) = live_members(&store.leases()?);
+    let living = live_members(&store.leases()?).alive;
     for entry in store.list(NODES)?.entries {
         let Ok(node) = serde_json::from_slice::<Node>(&entry.value) else { continue };
         if node.name != identity.name || node.id == identity.id || living.contains(&node.id) {
@@ -197,6 +198,7 @@ fn inherit(identity: &Identity, store: &dyn Store) -> anyhow::Result<()> {
             store.put(&entry.key, &mine, Expect::Revision(entry.revision), Durability::Power)?;
         }
         store.delete(&machine_key(node.id), Expect::Any)?;
+        store.delete(&degradations_key(node.id), Expect::Any)?;
         store.delete(&EntryKey::Node(node.id).to_string(), Expect::Any)?;
     }
     Ok(())

@@ -118,7 +118,7 @@ impl Watcher {
                 return Ok(());
             }
             let store = &self.store;
-            let living = || -> Option<BTreeSet<NodeId>> { Some(live_members(&store.leases().ok()?).0) };
+            let living = || -> Option<BTreeSet<NodeId>> { Some(live_members(&store.leases().ok()?).alive) };
             if self.recovery.accept_store_state(Instant::now(), living) {
                 return Err(StoreError::Compacted);
             }

@@ -10,7 +10,8 @@ use tartan_api::verb::ReleasedBlock;
 use tartan_decide::{Claim, Update};
 use tartan_model::{Cidr, NetworkName};
 use tartan_store::{
-    BlockKey, Durability, EntryKey, Expect, Holder, Owner, Revision, Store, StoreError, withdraw,
+    BlockKey, Durability, EntryKey, Expect, Holder, Owner, Revision, Store, StoreError, degradations_key,
+    withdraw,
 };
 use tracing::{info, warn};
 
@@ -241,6 +242,13 @@ impl Writer {
             ClusterCommand::ClaimBlock(claim) => self.claim(claim),
             ClusterCommand::ReleaseBlock(network, block) => self.release(network, *block),
             ClusterCommand::PublishNode(node) => self.publish(&EntryKey::Node(node.id), &encode(node)),
+            ClusterCommand::PublishDegradations(conditions) => {
+                let (holder, key) = (self.holder(), degradations_key(self.identity.id));
+                if conditions.is_empty() {
+                    return self.store.delete_as(holder, &key, Expect::Any).map(drop);
+                }
+                self.store.put_as(holder, &key, &encode(conditions), Expect::Any, Durability::Crash).map(drop)
+            }
             ClusterCommand::PublishEndpoint(key, endpoint) => {
                 self.publish(&EntryKey::Endpoint(self.identity.id, key.clone()), &encode(endpoint))
             }
@@ -406,10 +414,10 @@ impl Writer {
 
 /// Returns true if `write` supersedes the queued write `waiting`.
 pub(super) fn replaces(write: &Write, waiting: &Write) -> bool {
-    use ClusterCommand::{PublishEndpoint, PublishNode, WithdrawEndpoint};
+    use ClusterCommand::{PublishDegradations, PublishEndpoint, PublishNode, WithdrawEndpoint};
     let (Write::Command(write), Write::Command(waiting)) = (write, waiting) else { return false };
     match (write, waiting) {
-        (PublishNode(_), PublishNode(_)) => true,
+        (PublishNode(_), PublishNode(_)) | (PublishDegradations(_), PublishDegradations(_)) => true,
         (
             PublishEndpoint(key, _) | WithdrawEndpoint(key),
             PublishEndpoint(other, _) | WithdrawEndpoint(other),

@@ -24,7 +24,10 @@ fn a_node_without_a_range_claims_a_block_and_gives_it_back_when_it_leaves() {
     let [block] = left.blocks.as_slice() else { panic!("{left:?}") };
     assert!(block.block.contains(address));
     let deletions = server.take_requests().into_iter().filter(|request| request.starts_with("DELETE "));
-    assert_eq!(deletions.count(), 3, "the block, the NodeEndpoints and the NodeState");
+    let (leases, others): (Vec<_>, Vec<_>) =
+        deletions.partition(|request| request.contains("/leases/degraded-"));
+    assert_eq!(others.len(), 3, "the block, the NodeEndpoints and the NodeState");
+    assert!(!leases.is_empty());
     assert!(site.get(&tartan("addressblocks"), &other).is_some());
 }
 

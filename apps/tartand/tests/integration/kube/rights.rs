@@ -4,8 +4,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tartan_api::verb::ConditionRow;
+use tartan_model::NodeCondition;
 use tartan_objects::object::from_yaml;
-use tartand::cluster::{ClusterBackend, NodeHealth};
+use tartand::cluster::{ClusterBackend, ClusterCommand, Degradations, NodeHealth};
 
 use super::node::TestNode;
 use super::site::{Site, claim_block, start_server};
@@ -19,9 +20,6 @@ const NEWER: [&str; 2] = ["endpointslices", "ipamconfigurations"];
 /// `tier.KIND` (https://github.com/projectcalico/calico, `apiserver/pkg/registry/projectcalico/authorizer`).
 const IN_TIERS: [&str; 4] =
     ["networkpolicies", "globalnetworkpolicies", "stagednetworkpolicies", "stagedglobalnetworkpolicies"];
-/// The Role for leader election, which this test skips. The LoadBalancer test on a real cluster covers it, and also the
-/// permission for `services/status`.
-const ELECTION: &str = "tartan-election";
 /// Maximum time for agents to use a permission. A node's health is written only after it has been stable for 15 s.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -47,7 +45,6 @@ fn granted() -> Vec<Right> {
     let is_role =
         |object: &&str| object.contains("\nkind: ClusterRole\n") || object.contains("\nkind: Role\n");
     let roles = MANIFEST.split("\n---\n").filter(is_role).map(|role| from_yaml::<Value>(role).unwrap());
-    let roles = roles.filter(|role| role["metadata"]["name"] != ELECTION);
     let mut rights = Vec::new();
     for rule in roles.flat_map(|role| role["rules"].as_array().unwrap().clone()) {
         let texts = |key: &str| serde_json::from_value::<Vec<String>>(rule[key].clone()).unwrap();
@@ -142,7 +139,10 @@ fn agents_use_every_right_of_the_manifest_and_need_no_other() {
         right.resource != "clusternetworks" || !["create", "patch"].contains(&right.verb.as_str())
     };
     let mut unused: Vec<&Right> = granted.iter().filter(is_agents).collect();
-    unused.retain(|right| right.resource != "services/status");
+    // The LoadBalancer test on a real cluster covers these.
+    unused.retain(|right| {
+        right.resource != "services/status" && (&*right.resource, &*right.verb) != ("leases", "update")
+    });
     for missing in [OLDER, NEWER] {
         let server = start_server();
         server.list_apart();
@@ -162,6 +162,13 @@ fn agents_use_every_right_of_the_manifest_and_need_no_other() {
         claim_block(&server, 8, "n-1");
         node.cluster.publish_health(NodeHealth { admits_pods: true, reasons: Vec::new() });
         assert!(node.cluster.members().is_some());
+        // The agent replaces these conditions when it first assesses its health, so send them until they are stored.
+        let (id, conditions) = (node.status().id, vec![NodeCondition::default()]);
+        let stored = Some(Degradations::from([(id, conditions.clone())]));
+        node.until(|node| {
+            node.cluster.send(ClusterCommand::PublishDegradations(conditions.clone()));
+            [None, Some(&[id][..])].iter().all(|of| node.cluster.degradations(*of) == stored).then_some(())
+        });
 
         // Waits until all permissions with these verbs are used, or times out. The final assertion lists unused ones.
         let mut use_all = |node: &mut TestNode, verbs: &[&str]| {

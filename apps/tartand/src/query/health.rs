@@ -56,7 +56,7 @@ impl<'a> ClusterHealth<'a> {
     }
 
     /// Returns the peers whose degradations `tartan explain` needs for connections among these addresses. Returns
-    /// `None` if there are so many that it is cheaper to read those of all nodes.
+    /// `None` for more than [`MAX_NAMED_PEERS`] peers: one list request is then cheaper than one request per peer.
     pub(crate) fn peers_at(&self, addresses: impl IntoIterator<Item = IpAddr>) -> Option<Vec<NodeId>> {
         let nodes =
             addresses.into_iter().filter_map(|address| query::node_at(self.view.state.world(), address));

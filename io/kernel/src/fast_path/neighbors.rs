@@ -18,7 +18,8 @@ use crate::rtnl::Message;
 pub(crate) struct Neighbors(BTreeMap<(u32, IpAddr), Option<Vec<u8>>>);
 
 impl Neighbors {
-    /// Records a notification. Returns true if it is about a known neighbor whose link-layer address has not changed.
+    /// Returns true if a netlink notification only confirms the MAC address that was last seen for an ARP or NDP entry.
+    /// Remembers the address for the next call.
     pub(crate) fn is_refresh(&mut self, message: &Message<'_>) -> bool {
         let is_neighbor = matches!(message.kind, libc::RTM_NEWNEIGH | libc::RTM_DELNEIGH);
         // FDB entries have the same message types, but the family AF_BRIDGE.

@@ -291,7 +291,7 @@ impl Writer {
         let blocks = self.blocks.delete_all(&self.client)?;
         self.client.delete(&resources::node_endpoints(), name, None)?;
         self.client.delete(&resources::node_states(), name, None)?;
-        // Nobody reads the Lease of a node that has left, so a failure must not keep the node from leaving.
+        // A leftover Lease is harmless, because agents ignore Leases of unknown nodes. So only log a failure.
         if let Err(error) = self.degradations.delete(&self.client) {
             warn!("cannot delete this node's Lease: {}", error_chain(&error));
         }

@@ -24,8 +24,8 @@ pub fn diff(want: &Rows, have: &KernelState) -> Vec<Step> {
 
 /// Like [`diff`], but compares only `keys` and the objects on links that the plan recreates or sets down.
 ///
-/// The cost is proportional to the number of keys, except that recreating a link or setting it down scans all objects.
-/// Routes through a newly created link are compared only if they are in `keys`.
+/// The cost is proportional to the number of keys, except that recreating a link scans all objects, and so does
+/// setting one down that is not a pod's. Routes through a newly created link are compared only if they are in `keys`.
 pub fn diff_keys(want: &Rows, have: &KernelState, keys: &BTreeSet<Key>) -> Vec<Step> {
     plan(want, have, keys.iter().collect())
 }
@@ -108,10 +108,14 @@ impl<'a> Comparison<'a> {
         }
         self.add_policies(keys);
         keys.extend(self.created.iter().flat_map(|name| self.want.keys_on(name)));
-        if !self.replaced.is_empty() || !self.lowered.is_empty() {
-            let is_affected = |row: &Row| self.depends_on_replaced(row) || self.is_lost_on_link_down(row);
-            let all = self.want.entries().chain(self.have.entries());
-            keys.extend(all.filter(|(_, row)| is_affected(row)).map(|(key, _)| key));
+        for rows in [self.want, self.have] {
+            let on = self.lowered.iter().flat_map(|link| rows.keys_on(link).chain(rows.keys_through(link)));
+            keys.extend(on.filter(|key| rows.get(key).is_some_and(|row| self.is_lost_on_link_down(row))));
+            if !self.replaced.is_empty() {
+                keys.extend(
+                    rows.entries().filter(|(_, row)| self.depends_on_replaced(row)).map(|(key, _)| key),
+                );
+            }
         }
     }
 

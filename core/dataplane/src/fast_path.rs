@@ -1,14 +1,15 @@
 //! The links whose packets the flow cache may forward.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use tartan_model::IfName;
 
 /// The desired state of a node's BPF flow cache. A flow is cached only between two of these links.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FastPathSetup {
-    /// The host-side interfaces of the pods' veth pairs.
-    pub pods: BTreeSet<IfName>,
+    /// The host-side interfaces of the pods' veth pairs, each with its pod's addresses.
+    pub pods: BTreeMap<IfName, Vec<IpAddr>>,
     /// The VXLAN devices.
     pub tunnels: BTreeSet<IfName>,
     /// The interface through which this node reaches the other nodes.

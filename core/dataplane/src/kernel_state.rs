@@ -116,8 +116,7 @@ impl KernelState {
 
     /// Removes all kernel objects on a deleted link. An IPv6 route keeps its next hops on other links.
     pub(crate) fn forget_link(&mut self, name: &IfName) {
-        let on = self.rows.keys_on(name).chain(self.rows.port_mac_keys_at(name));
-        let on = on.chain(self.rows.route_keys_on(name));
+        let on = self.rows.keys_on(name).chain(self.rows.keys_through(name));
         for key in on.cloned().collect::<Vec<_>>() {
             let row = self.rows.remove(&key);
             self.rows.extend(row.and_then(|row| self.without_link(&row, name)));

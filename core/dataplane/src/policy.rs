@@ -11,11 +11,12 @@
 //! conntrack mark, and is not evaluated again until the epoch changes.
 //!
 //! Traffic from a local pod to a remote pod is also checked here against the remote pod's policies, because this node
-//! knows which pod has a local address before the other nodes do.
+//! knows which pod has a local address before the other nodes do ([`RemoteRow`]).
 //!
 //! The node's own network interfaces are bound to identities too, separately for each stage ([`HostBinding`]).
 
 mod hosts;
+mod remote;
 pub mod rules;
 
 use std::collections::BTreeSet;
@@ -28,11 +29,14 @@ use tartan_model::{Cidr, IfName, Mac};
 pub use tartan_model::{Direction, Stage, StageVerdict};
 
 pub use hosts::{FailsafeRule, HostBinding};
+pub use remote::{RemoteKey, RemotePorts, RemoteRow};
 
 use crate::reserved::mark;
 
 /// The name of the nftables table. Its family is `inet`.
 pub const TABLE: &str = "tartan-policy";
+/// The name of the copy that enforces the policies while [`TABLE`] is replaced.
+pub const TEMPORARY_TABLE: &str = "tartan-policy-temporary";
 
 /// A generation number of the policies, from 1 to 32767, that allowed connections store in their conntrack mark. If a
 /// connection's mark has no epoch or an old one, its next packet is evaluated against the policies.
@@ -130,7 +134,7 @@ pub enum PolicyRow {
     /// The rules in one direction for a group of pods that have the same policies.
     Identity(Identity),
     /// Binds a pod's address to its policy rules (an [`Identity`]) in one direction. The pod is either local, or a
-    /// remote pod that receives traffic from local pods.
+    /// remote pod in a layer 2 segment, whose egress policies apply to its stray frames.
     #[serde(rename = "judged")]
     AddressBinding(AddressBinding),
     /// The address of a local pod.
@@ -144,6 +148,8 @@ pub enum PolicyRow {
     /// A rule that allows connections to or from the node regardless of policy.
     #[serde(rename = "open")]
     Failsafe(FailsafeRule),
+    /// A part of the ingress policies of remote pods.
+    Remote(RemoteRow),
 }
 
 /// The state of the policy table as a whole.
@@ -224,8 +230,8 @@ pub struct Identity {
     pub otherwise: PeerSetId,
     /// A human-readable description that names the policies. At most 100 bytes.
     pub about: String,
-    /// True if the rules belong to pods on other nodes. The ingress rules then apply only to traffic from local
-    /// pods, and the egress rules only to stray frames (broadcasts and other frames not addressed to the receiver).
+    /// True for the egress rules of pods on other nodes. They apply only to stray frames (broadcasts and other frames
+    /// not addressed to the receiver).
     pub is_remote: bool,
 }
 
@@ -299,6 +305,30 @@ pub enum PolicyKey {
     /// The key of a [`FailsafeRule`]: its direction, peers, protocol and port.
     #[serde(rename = "open")]
     Failsafe(Direction, Cidr, u8, Option<u16>),
+    Remote(RemoteKey),
+}
+
+impl PolicyKey {
+    /// Returns the identity, peer set or address set that this object is, or is an entry of.
+    ///
+    /// Such a definition affects no verdict until a binding refers to it, directly or through other definitions.
+    pub fn definition(self) -> Option<PolicyKey> {
+        match self {
+            PolicyKey::PeerSetEntry(id, _) => Some(PolicyKey::PeerSet(id)),
+            PolicyKey::Remote(RemoteKey::Entry(id, _)) => Some(PolicyKey::Remote(RemoteKey::PeerSet(id))),
+            PolicyKey::AddressSet(_)
+            | PolicyKey::PeerSet(_)
+            | PolicyKey::Identity(_)
+            | PolicyKey::Remote(RemoteKey::PeerSet(_) | RemoteKey::Identity(_)) => Some(self),
+            PolicyKey::Table
+            | PolicyKey::AddressBinding(..)
+            | PolicyKey::Own(_)
+            | PolicyKey::Station(_)
+            | PolicyKey::HostBinding(..)
+            | PolicyKey::Failsafe(..)
+            | PolicyKey::Remote(RemoteKey::Binding(_)) => None,
+        }
+    }
 }
 
 impl PolicyRow {
@@ -317,6 +347,7 @@ impl PolicyRow {
             PolicyRow::Failsafe(FailsafeRule { direction, peers, protocol, port }) => {
                 PolicyKey::Failsafe(*direction, *peers, *protocol, *port)
             }
+            PolicyRow::Remote(row) => PolicyKey::Remote(row.key()),
         }
     }
 }
@@ -362,6 +393,7 @@ impl fmt::Display for PolicyRow {
             PolicyRow::Station(mac) => write!(f, "policy station {mac}"),
             PolicyRow::HostBinding(row) => row.fmt(f),
             PolicyRow::Failsafe(row) => row.fmt(f),
+            PolicyRow::Remote(row) => row.fmt(f),
         }
     }
 }

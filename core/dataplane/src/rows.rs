@@ -2,22 +2,28 @@
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::{Bound, Deref};
 use std::sync::Arc;
 
-use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac};
+use tartan_model::{IfName, InterfaceAddress, Mac};
 
+use crate::nftables::PODS;
 use crate::policy::{PeerSetId, PolicyKey, PolicyRow};
-use crate::{Address, Key, Link, Row, SysctlKey, XfrmKey, XfrmRow};
+use crate::{Address, Key, Link, Route, Row, SysctlKey, XfrmKey, XfrmRow};
 
 /// A set of desired or observed kernel objects, indexed by key.
 ///
 /// Thousands of peers need tens of thousands of objects, and almost every desired object is also observed. To save
 /// memory, the two sets share one copy of such an object ([`Rows::share`]).
 #[derive(Debug, Clone, Default)]
-pub struct Rows(BTreeSet<Keyed>);
+pub struct Rows {
+    all: BTreeSet<Keyed>,
+    /// The routes and bridge forwarding entries on each pod's link. Their keys do not start with the link, and deleting
+    /// a pod must not scan those of all peers.
+    by_pod_link: BTreeMap<IfName, BTreeSet<Keyed>>,
+}
 
 /// A reference-counted kernel object with its key. Comparisons use only the key, so that sets can look it up.
 #[derive(Debug, Clone)]
@@ -79,25 +85,42 @@ impl Rows {
 
     /// Inserts a kernel object that may be shared with other sets, and returns the one that it replaces.
     pub fn put(&mut self, row: Keyed) -> Option<Keyed> {
-        self.0.replace(row)
+        let old = self.all.replace(row.clone());
+        old.iter().for_each(|old| self.unindex(old));
+        self.index(&row);
+        old
     }
 
     pub fn remove(&mut self, key: &Key) -> Option<Keyed> {
-        self.0.take(key)
+        self.all.take(key).inspect(|old| self.unindex(old))
+    }
+
+    fn index(&mut self, row: &Keyed) {
+        for link in indexed_links(row) {
+            self.by_pod_link.entry(link.clone()).or_default().insert(row.clone());
+        }
+    }
+
+    fn unindex(&mut self, row: &Keyed) {
+        for link in indexed_links(row) {
+            if self.by_pod_link.get_mut(link).is_some_and(|rows| rows.remove(row) && rows.is_empty()) {
+                self.by_pod_link.remove(link);
+            }
+        }
     }
 
     pub fn get(&self, key: &Key) -> Option<&Row> {
-        self.0.get(key).map(Deref::deref)
+        self.all.get(key).map(Deref::deref)
     }
 
     /// Returns the stored kernel object if both its key and its contents equal those of `row`.
     pub fn equal(&self, row: &Keyed) -> Option<&Keyed> {
-        self.0.get(row.key()).filter(|here| ***here == **row)
+        self.all.get(row.key()).filter(|here| ***here == **row)
     }
 
     /// Shares the memory of the kernel object at `key` with `others`, if both sets have an equal object there.
     pub fn share(&mut self, key: &Key, others: &Rows) {
-        let Some((own, other)) = self.0.get(key).zip(others.0.get(key)) else { return };
+        let Some((own, other)) = self.all.get(key).zip(others.all.get(key)) else { return };
         if !Arc::ptr_eq(&own.0, &other.0) && **own == **other {
             self.put(other.clone());
         }
@@ -112,22 +135,22 @@ impl Rows {
 
     /// Returns all kernel objects in key order, which is also the creation order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Row> {
-        self.0.iter().map(Deref::deref)
+        self.all.iter().map(Deref::deref)
     }
 
     /// Returns all keys in order.
     pub fn keys(&self) -> impl DoubleEndedIterator<Item = &Key> {
-        self.0.iter().map(Keyed::key)
+        self.all.iter().map(Keyed::key)
     }
 
     /// Returns all kernel objects with their keys, in key order.
     pub(crate) fn entries(&self) -> impl Iterator<Item = (&Key, &Row)> {
-        self.0.iter().map(Keyed::entry)
+        self.all.iter().map(Keyed::entry)
     }
 
     /// Returns the kernel objects with their keys, starting at the key `first`.
     fn entries_from(&self, first: Key) -> impl Iterator<Item = (&Key, &Row)> {
-        self.0.range::<Key, _>(first..).map(Keyed::entry)
+        self.all.range::<Key, _>(first..).map(Keyed::entry)
     }
 
     /// Returns the kernel objects that have no match in `others`, in key order. Makes one pass over each set.
@@ -161,7 +184,7 @@ impl Rows {
         ];
         let settings = settings
             .into_iter()
-            .filter_map(|setting| self.0.get(&Key::Sysctl(setting(link.clone()))))
+            .filter_map(|setting| self.all.get(&Key::Sysctl(setting(link.clone()))))
             .map(Keyed::key);
         let others = starts.into_iter().flatten().flat_map(move |start| {
             let table = std::mem::discriminant(&start);
@@ -180,26 +203,19 @@ impl Rows {
         rows.map_while(|(_, row)| if let Row::Address(address) = row { Some(address) } else { None })
     }
 
-    /// Returns the keys of the routes through `link`. Scans all routes.
-    pub(crate) fn route_keys_on<'a>(&'a self, link: &'a IfName) -> impl Iterator<Item = &'a Key> {
-        let first = Cidr::everything(Family::Ipv4);
-        let routes = self.entries_from(Key::Route(first, 0)).filter(move |(_, row)| row.is_on(link));
-        routes.map(|(key, _)| key)
-    }
-
-    /// Returns the keys of the bridge forwarding entries that point to `port`. Scans the entries of all ports.
-    pub(crate) fn port_mac_keys_at<'a>(&'a self, port: &'a IfName) -> impl Iterator<Item = &'a Key> {
-        let first = Key::PortMac(IfName::LEAST, Mac::from_bytes([0; 6]));
-        let all = self.entries_from(first).map_while(|(key, row)| match row {
-            Row::PortMac(row) => Some((key, row)),
-            _ => None,
-        });
-        all.filter(move |(_, row)| row.port == *port).map(|(key, _)| key)
+    /// Returns the keys of the routes through `link`, and of the bridge forwarding entries that point to it. Scans all
+    /// of both kinds, unless it is a pod's link.
+    pub(crate) fn keys_through<'a>(&'a self, link: &'a IfName) -> Vec<&'a Key> {
+        if is_pod_link(link) {
+            return self.by_pod_link.get(link).into_iter().flatten().map(Keyed::key).collect();
+        }
+        let rows = self.entries_from(Key::PortMac(IfName::LEAST, Mac::from_bytes([0; 6])));
+        rows.filter(|(_, row)| links_outside_key(row).any(|it| it == link)).map(|(key, _)| key).collect()
     }
 
     /// Returns the keys of all nftables set elements, without a full scan.
     pub(crate) fn element_keys(&self) -> impl Iterator<Item = &Key> {
-        let rows = self.0.range::<Key, _>((Bound::Excluded(Key::Ruleset), Bound::Unbounded));
+        let rows = self.all.range::<Key, _>((Bound::Excluded(Key::Ruleset), Bound::Unbounded));
         rows.map(Keyed::key).take_while(|key| matches!(key, Key::Element(_)))
     }
 
@@ -240,16 +256,32 @@ impl Rows {
     }
 
     pub fn retain(&mut self, mut keep: impl FnMut(&Row) -> bool) {
-        self.0.retain(|row| keep(row));
+        let removed: Vec<Keyed> = self.all.extract_if(.., |row| !keep(row)).collect();
+        removed.iter().for_each(|row| self.unindex(row));
     }
 
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.all.len()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.all.is_empty()
     }
+}
+
+/// Returns the links that a kernel object depends on, but that its key does not start with.
+fn links_outside_key(row: &Row) -> impl Iterator<Item = &IfName> {
+    let port = if let Row::PortMac(entry) = row { Some(&entry.port) } else { None };
+    let route = if let Row::Route(route) = row { Some(route) } else { None };
+    port.into_iter().chain(route.into_iter().flat_map(Route::links))
+}
+
+fn indexed_links(row: &Row) -> impl Iterator<Item = &IfName> {
+    links_outside_key(row).filter(|link| is_pod_link(link))
+}
+
+fn is_pod_link(link: &IfName) -> bool {
+    link.as_str().as_bytes().starts_with(PODS)
 }
 
 impl PartialEq for Rows {
@@ -262,7 +294,10 @@ impl Eq for Rows {}
 
 impl FromIterator<Row> for Rows {
     fn from_iter<I: IntoIterator<Item = Row>>(rows: I) -> Self {
-        Rows(rows.into_iter().map(Keyed::new).collect())
+        let all: BTreeSet<Keyed> = rows.into_iter().map(Keyed::new).collect();
+        let mut rows = Rows::default();
+        all.iter().for_each(|row| rows.index(row));
+        Rows { all, ..rows }
     }
 }
 
@@ -278,7 +313,7 @@ impl Extend<Row> for Rows {
 #[allow(clippy::unwrap_used, reason = "a test that cannot go on stops")]
 mod tests {
     use super::*;
-    use crate::{Fdb, Sysctl};
+    use crate::{Fdb, PortMac, Sysctl};
 
     fn fdb(dst: &str) -> Row {
         let link = "tartan.1".parse().unwrap();
@@ -300,6 +335,25 @@ mod tests {
         let mut none = Rows::default();
         none.share(&key, &want);
         assert!(none.is_empty());
+    }
+
+    #[test]
+    fn entries_are_found_by_their_current_port() {
+        let ports =
+            ["tt0123456789ab", "ttba9876543210", "tartan.1"].map(|name| name.parse::<IfName>().unwrap());
+        let at = |port: &IfName| {
+            let (bridge, mac) = ("tartan0".parse().unwrap(), Mac::from_bytes([2, 0, 0, 0, 0, 1]));
+            Row::PortMac(PortMac { bridge, port: port.clone(), mac })
+        };
+        let counts = |rows: &Rows| ports.each_ref().map(|port| rows.keys_through(port).len());
+        let mut rows = Rows::from_iter([at(&ports[0])]);
+        assert_eq!(counts(&rows), [1, 0, 0]);
+        for (port, expected) in [(&ports[2], [0, 0, 1]), (&ports[1], [0, 1, 0])] {
+            rows.insert(at(port));
+            assert_eq!(counts(&rows), expected);
+        }
+        rows.retain(|_| false);
+        assert!(rows.by_pod_link.is_empty());
     }
 
     #[test]

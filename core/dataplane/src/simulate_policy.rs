@@ -17,7 +17,9 @@ impl KernelState {
                 self.rows.insert(Row::Policy(row));
                 return Ok(());
             }
-            PolicyRow::AddressSet(_) | PolicyRow::Own(_) | PolicyRow::Station(_) => Vec::new(),
+            PolicyRow::AddressSet(_) | PolicyRow::Own(_) | PolicyRow::Station(_) | PolicyRow::Remote(_) => {
+                Vec::new()
+            }
             PolicyRow::PeerSet(peer_set) => peer_set.address_sets().map(PolicyKey::AddressSet).collect(),
             PolicyRow::PeerSetEntry(member) => vec![PolicyKey::PeerSet(member.set)],
             PolicyRow::Identity(identity) => peer_sets_of(identity).map(PolicyKey::PeerSet).collect(),

@@ -63,7 +63,7 @@ pub(crate) fn chain() -> Chain {
 /// Returns the rule that removes the receiver's tag after the IP hooks. It resets the packet priority to 0, which is
 /// the original value for frames from pods and tunnels.
 pub(crate) fn untag() -> Rule {
-    vec![Statement::Marked(STRAY), Statement::Unmark(STRAY), Statement::ClearPriority]
+    vec![Statement::Marked(STRAY), Statement::Unmark(STRAY), Statement::SetPriorityTo(0)]
 }
 
 #[cfg(test)]

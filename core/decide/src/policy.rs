@@ -12,6 +12,7 @@ pub(crate) mod host_rows;
 pub(crate) mod hosts;
 pub(crate) mod inputs;
 pub(crate) mod proxies;
+pub(crate) mod remote_rows;
 pub(crate) mod state;
 pub(crate) mod table;
 pub(crate) mod warnings;

@@ -16,6 +16,7 @@ mod names;
 mod node;
 mod order;
 mod pool;
+mod port_block;
 mod protocol;
 mod sleeve;
 mod uplink;
@@ -43,6 +44,7 @@ pub use order::Order;
 pub use pool::{
     MAX_RESERVATIONS, MIN_BLOCK_ADDRESSES, MIN_POOL_ADDRESSES, Pool, PoolAccess, PoolError, Reservation,
 };
+pub use port_block::PortBlock;
 pub use protocol::{InvalidProtocol, ProtocolNumber};
 pub use sleeve::{Cipher, NoPublicKey, PublicKey, SleeveEnd};
 pub use uplink::{ChoiceError, IfPattern, NoUplink, PatternError, RouterLink, Uplink, UplinkChoice};

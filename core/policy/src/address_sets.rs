@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::definition::PeerDefinition;
 use crate::network_sets::NetworkSets;
 use crate::ranges::AddressRanges;
-use crate::stable_id;
+use crate::stable_id::{self, IdWidth};
 
 /// ID of an address set: a hash of the peer conditions that define it.
 pub(crate) type AddressSetId = u64;
@@ -34,7 +34,7 @@ impl AddressSets {
         peers: &PeerDefinitions,
         sets: &NetworkSets<K>,
     ) -> (AddressSetId, bool) {
-        let id = stable_id::assign(peers, |id| Some(self.0.get(&id)?.peers == *peers));
+        let id = stable_id::assign(peers, IdWidth::Full, |id| Some(self.0.get(&id)?.peers == *peers));
         if let Some(set) = self.0.get_mut(&id) {
             set.users += 1;
             return (id, false);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use tartan_model::{Cidr, Family};
 
 use crate::form::{Action, Direction, NamedPort, PeerMatch, TierDefault};
+use crate::stable_id::IdWidth;
 
 /// The rules that apply to an endpoint's peers in one direction and one port class, grouped by tier.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -69,6 +70,16 @@ impl PeerSetDefinition {
             }
         }
         PeerSetDefinition { direction, by_packet, local_peers_only, tiers: reached }
+    }
+
+    /// Returns true if the peer set belongs to the ingress policies of pods on other nodes.
+    pub(crate) fn is_remote_ingress(&self) -> bool {
+        self.local_peers_only && self.direction == Direction::Ingress
+    }
+
+    /// Returns the width of the IDs of this peer set and of the identities that use it.
+    pub(crate) fn id_width(&self) -> IdWidth {
+        if self.is_remote_ingress() { IdWidth::Short } else { IdWidth::Full }
     }
 
     /// Returns true if a `Log` rule is reachable.

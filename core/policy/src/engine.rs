@@ -68,7 +68,7 @@ pub struct Identity {
     /// Names of the first few policies, for display to the user.
     pub description: String,
     /// True if the identity belongs to pods on other nodes. It is then evaluated only for traffic whose peer is a pod
-    /// on this node.
+    /// on this node. The IDs of a remote ingress identity and of its peer sets have 32 bits.
     pub is_remote: bool,
     /// True if the rules exceed the compiler's size limit, in which case the identity denies all traffic.
     pub exceeds_limit: bool,
@@ -132,24 +132,40 @@ pub struct Engine<K> {
     ports: PortNameIndex,
     index: Index,
     sets: NetworkSets<K>,
-    identities: BTreeMap<IdentityId, (Identity, usize)>,
+    identities: BTreeMap<IdentityId, SharedIdentity>,
     peer_sets: BTreeMap<PeerSetId, CompiledPeerSet>,
     address_sets: AddressSets,
-    /// For each selector in the endpoint index, the peer sets that use it.
+    /// For each selector in the endpoint index, the peer sets that use it and can have entries for any pod.
     peer_sets_by_selector: Slab<BTreeSet<PeerSetId>>,
+    /// The same index of the peer sets with only local peers. There may be thousands, and no remote pod affects them.
+    local_peer_sets_by_selector: Slab<BTreeSet<PeerSetId>>,
     /// For each selector in the network set index, the peer sets that use it.
     peer_sets_by_set_selector: Slab<BTreeSet<PeerSetId>>,
     /// Peer sets that can match an endpoint by its named ports alone, without a selector.
     named_port_peer_sets: BTreeSet<PeerSetId>,
+    /// Peer sets whose CIDRs are resolved to entries for local pods.
+    cidr_peer_sets: BTreeSet<PeerSetId>,
+    /// At most one address per family, from which those peer sets take their default verdicts.
+    typical_addresses: Vec<IpAddr>,
     /// Endpoints whose identities the next [`Engine::settle`] must recompute.
     dirty: BTreeSet<Slot>,
     /// Pod identities computed since the last change to policies or named ports. An entry may refer to an identity that
-    /// has since been released.
-    identity_cache: HashMap<IdentityCacheKey, Option<IdentityId>>,
+    /// has since been released, and whose ID another one has taken, so it includes the identity's serial number.
+    identity_cache: HashMap<IdentityCacheKey, Option<(IdentityId, u64)>>,
+    /// The number of identities that have been created.
+    last_serial: u64,
     /// True if service mesh features (proxies, waypoints and client certificates) are enabled.
     has_service_mesh: bool,
     /// Address ranges of the pods that share one Ethernet segment across all nodes.
     segment: Vec<Cidr>,
+}
+
+/// An identity with its reference count.
+#[derive(Debug, Clone)]
+struct SharedIdentity {
+    identity: Identity,
+    users: usize,
+    serial: u64,
 }
 
 /// Key of the identity cache. Pods with equal keys have the same identity, as long as policies and named ports do not
@@ -257,10 +273,14 @@ impl<K> Default for Engine<K> {
             peer_sets: BTreeMap::new(),
             address_sets: AddressSets::default(),
             peer_sets_by_selector: Slab::default(),
+            local_peer_sets_by_selector: Slab::default(),
             peer_sets_by_set_selector: Slab::default(),
             named_port_peer_sets: BTreeSet::new(),
+            cidr_peer_sets: BTreeSet::new(),
+            typical_addresses: Vec::new(),
             dirty: BTreeSet::new(),
             identity_cache: HashMap::new(),
+            last_serial: 0,
             has_service_mesh: false,
             segment: Vec::new(),
         }

@@ -38,6 +38,9 @@ pub struct PeerSetView<'a> {
     pub by_packet: bool,
     /// True if a rule with the `Log` action is reachable.
     pub is_logged: bool,
+    /// True if the peer set belongs to the ingress policies of pods on other nodes. It then gives correct verdicts only
+    /// for local pods, has no tiers and no logging, and each of its ranges is a whole address family.
+    pub is_remote_ingress: bool,
     /// Sorted, disjoint address ranges with their verdicts. Empty if `tiers` is used.
     pub ranges: &'a [RangeVerdict],
     /// The verdict for addresses that neither `ranges` nor `tiers` decides.
@@ -68,6 +71,23 @@ impl NonPodVerdicts {
     pub(crate) fn address_sets(&self) -> impl Iterator<Item = AddressSetId> {
         self.tiers.iter().flat_map(|tier| &tier.steps).map(|(id, _)| *id)
     }
+
+    /// Returns the verdict that `ranges` and `otherwise` give an address.
+    fn by_range(&self, address: IpAddr) -> StageVerdict {
+        let at = self.ranges.partition_point(|(_, last, _)| *last < address);
+        let found = self.ranges.get(at).filter(|(first, ..)| *first <= address);
+        found.map_or(self.otherwise, |(_, _, verdict)| *verdict)
+    }
+
+    /// Returns verdicts that treat all addresses of a family like the one in `typical`.
+    pub(crate) fn uniform_like(&self, typical: &[IpAddr]) -> NonPodVerdicts {
+        let whole_family = |address: &IpAddr| {
+            let all = Cidr::everything(Family::of(*address));
+            (all.first(), all.last(), self.by_range(*address))
+        };
+        let ranges = typical.iter().map(whole_family).filter(|(.., verdict)| *verdict != self.otherwise);
+        NonPodVerdicts { ranges: ranges.collect(), otherwise: self.otherwise, tiers: Vec::new() }
+    }
 }
 
 /// A pod at one of its addresses, together with the network sets that contain that address.
@@ -85,6 +105,9 @@ pub(crate) struct CompiledPeerSet {
     pub(crate) definition: PeerSetDefinition,
     pub(crate) users: usize,
     pub(crate) non_pod: NonPodVerdicts,
+    /// The verdicts by CIDR, if the peer set has CIDRs and belongs to the ingress policies of remote pods. The kernel
+    /// has no ranges for such a peer set, so a local pod needs an entry where these verdicts differ from `non_pod`.
+    by_cidr: Option<Box<NonPodVerdicts>>,
     /// The peer conditions of all rules, in evaluation order. The `u32` values in the fields below are indexes into
     /// this list.
     peers: Vec<CompiledPeer>,
@@ -168,6 +191,7 @@ impl CompiledPeerSet {
             definition,
             users: 1,
             non_pod: NonPodVerdicts { ranges: Vec::new(), otherwise, tiers: Vec::new() },
+            by_cidr: None,
             peers,
             tiers,
             by_selector: HashMap::new(),
@@ -177,6 +201,8 @@ impl CompiledPeerSet {
             uses_sets: false,
         };
         set.build_indexes();
+        let by_cidr = set.definition.is_remote_ingress().then(|| set.verdicts_by_range());
+        set.by_cidr = by_cidr.filter(|verdicts| !verdicts.ranges.is_empty()).map(Box::new);
         set
     }
 
@@ -215,6 +241,16 @@ impl CompiledPeerSet {
         let excludes =
             |peer: &CompiledPeer| peer.condition.as_ref().is_some_and(|it| !it.not_ports.is_empty());
         !self.named.is_empty() || self.peers.iter().any(excludes)
+    }
+
+    /// Returns true if the peer set's CIDRs are resolved to entries for local pods.
+    pub(crate) fn has_cidr_entries(&self) -> bool {
+        self.by_cidr.is_some()
+    }
+
+    /// Returns true if a local pod with this address may need an entry because of the peer set's CIDRs.
+    pub(crate) fn needs_cidr_entry(&self, address: IpAddr) -> bool {
+        self.by_cidr.as_ref().is_some_and(|exact| exact.by_range(address) != self.non_pod.by_range(address))
     }
 
     /// Returns true if any existing network set affects a verdict.
@@ -285,16 +321,13 @@ impl CompiledPeerSet {
 
     /// Returns the verdict for an address that belongs to no pod.
     pub(crate) fn evaluate_address(&self, address: IpAddr, sets: &AddressSets) -> StageVerdict {
-        let NonPodVerdicts { ranges, otherwise, tiers } = &self.non_pod;
-        for tier in tiers {
+        for tier in &self.non_pod.tiers {
             let step = tier.steps.iter().find(|(id, _)| sets.contains(*id, address));
             if let Some(verdict) = step.map_or(tier.end, |(_, verdict)| *verdict) {
                 return verdict;
             }
         }
-        let at = ranges.partition_point(|(_, last, _)| *last < address);
-        let found = ranges.get(at).filter(|(first, ..)| *first <= address);
-        found.map_or(*otherwise, |(_, _, verdict)| *verdict)
+        self.non_pod.by_range(address)
     }
 
     fn peer(&self, at: u32) -> Option<&CompiledPeer> {

@@ -268,6 +268,11 @@ impl<K: Key> Rulebook<K> {
         self.engine.set_segment(ranges);
     }
 
+    /// Sets the ranges from which pods get their addresses. They reduce the size of the tables, and change no verdict.
+    pub fn set_pod_ranges(&mut self, ranges: &[tartan_model::Cidr]) -> Changes<K> {
+        self.engine.set_pod_ranges(ranges)
+    }
+
     /// Returns the engine, which holds the compiled policies.
     pub fn engine(&self) -> &Engine<K> {
         &self.engine

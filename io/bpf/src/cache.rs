@@ -11,7 +11,7 @@ use nix::time::{ClockId, clock_gettime};
 use crate::connections::SEQUENCES;
 use crate::maps::handle_of;
 use crate::{
-    BpfError, CachedBytes, Classifier, FollowedConnections, Guards, Hook, RelaxRequests, log_libbpf,
+    BpfError, CachedBytes, Classifier, FollowedConnections, Guards, Hook, RelaxRequests, Subject, log_libbpf,
     pod_link, to,
 };
 
@@ -96,8 +96,10 @@ pub struct FlowCache {
     settings: MapHandle,
     hints: MapHandle,
     observations: MapHandle,
+    changes: MapHandle,
     options: CacheOptions,
     generation: u32,
+    last_change: u32,
     seed: u32,
 }
 
@@ -162,8 +164,10 @@ impl CacheLoader {
             settings: handle_of(&object, ".data.settings")?,
             hints: handle_of(&object, "hints")?,
             observations: handle_of(&object, "observations")?,
+            changes: handle_of(&object, "changes")?,
             options: CacheOptions::default(),
             generation: 0,
+            last_change: 0,
             seed: RandomState::new().hash_one(()) as u32,
         };
         let shared = SharedMaps {
@@ -207,6 +211,19 @@ impl FlowCache {
         self.write_settings(self.generation.wrapping_add(GENERATION_STEP).max(1))
     }
 
+    /// Invalidates only the entries of these subjects.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses a write.
+    pub fn invalidate_only(&mut self, subjects: impl IntoIterator<Item = Subject>) -> Result<(), BpfError> {
+        self.last_change = self.last_change.wrapping_add(1);
+        for subject in subjects {
+            let (slot, number) = (subject.slot().to_ne_bytes(), self.last_change.to_ne_bytes());
+            to("invalidate cached flows", self.changes.update(&slot, &number, MapFlags::ANY))?;
+        }
+        self.write_settings(self.generation)
+    }
+
     /// Invalidates all entries, and stops the programs from adding new ones.
     ///
     /// # Errors
@@ -228,6 +245,7 @@ impl FlowCache {
             decapsulating_link.unwrap_or(0),
             self.seed,
             counts_bytes.into(),
+            self.last_change,
         ];
         let written =
             self.settings.update(&ONLY_KEY, words.map(u32::to_ne_bytes).as_flattened(), MapFlags::ANY);

@@ -12,13 +12,14 @@
 
 // Written by the agent (`Settings` in cache.rs).
 struct {
-	__u32 generation; // changes after each change of the node's network; 0 disables the cache
+	__u32 generation; // changes after a change that may concern any flow; 0 disables the cache
 	__u32 established_ms; // nf_conntrack_tcp_timeout_established
 	__u32 close_wait_ms; // nf_conntrack_tcp_timeout_close_wait
 	__u32 encapsulates; // 0 if only VXLAN devices may encapsulate
 	__u32 decapsulating_link; // the uplink's index, or 0 if only VXLAN devices may decapsulate
 	__u32 seed;
 	__u32 counts_bytes; // 1 while the flow log reads and frees `connection_bytes`
+	__u32 last_change; // the number of the latest change that concerns only some flows (changes.h)
 } volatile settings SEC(".data.settings") = { 0 };
 
 // The number of ICMP messages that may have lowered a route's MTU. The kernel does not notify the agent of that.
@@ -77,7 +78,8 @@ struct flow {
 	__u32 expires; // in ticks
 	__u32 generation;
 	__u32 from; // the link on which the packets arrive
-	__u32 max_size; // the size of the recorded packet, so that the cache needs to know no MTU
+	__u16 max_size; // the size of the recorded packet, so that the cache needs to know no MTU
+	__u16 last_change; // the low bits of `settings.last_change` before the rules evaluated that packet
 	struct signature signature;
 	struct sender sender;
 	struct action action;

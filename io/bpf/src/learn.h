@@ -35,7 +35,8 @@ noinline void observe(struct __sk_buff *skb, const struct packet *packet, enum l
 		return;
 	struct flow *flow = &observation->flow;
 	flow->generation = current_generation();
-	// The atomic operation is a full barrier: the generation is read before any rule evaluates the packet.
+	flow->last_change = settings.last_change;
+	// The atomic operation is a full barrier: both numbers are read before any rule evaluates the packet.
 	observation->number = OBSERVED | (__sync_fetch_and_add(&observation->count, 1) & (OBSERVED - 1));
 	observation->progress = AWAITS_EGRESS;
 	observation->origin = kind;
@@ -82,7 +83,8 @@ always_inline int replies_on_link(struct __sk_buff *skb, const struct packet *pa
 	__u32 slot = find_slot(&place);
 	const struct entry *entry = bpf_map_lookup_elem(&entries, &slot);
 	return entry && age_of(hint_of(&place, slot), bpf_ktime_get_coarse_ns()) < LEASE_TICKS &&
-	       entry->flow.from == skb->ifindex && entry->flow.generation == current_generation();
+	       entry->flow.from == skb->ifindex && entry->flow.generation == current_generation() &&
+	       !is_outdated(&entry->flow.signature, &entry->flow.action, skb->ifindex, entry->flow.last_change);
 }
 
 // Returns true unless the packet may be a copy on the wrong port. A bridge floods a frame for an unknown MAC address to all

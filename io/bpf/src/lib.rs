@@ -12,6 +12,7 @@ mod keys;
 mod maps;
 mod pins;
 mod pod_link;
+mod subject;
 #[allow(unsafe_code, reason = "system calls that no library wraps")]
 mod sys;
 
@@ -31,6 +32,7 @@ pub use crate::maps::Denied;
 use crate::maps::{DENIED, Maps};
 pub use crate::pins::{FOLDER, Pins};
 pub use crate::pod_link::unguard;
+pub use subject::Subject;
 
 /// The programs that clang compiled from guard.bpf.c.
 static OBJECT: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/guard.bpf.o"));

@@ -4,6 +4,7 @@
 
 #pragma once
 
+#include "changes.h"
 #include "tcp.h"
 
 // A datagram that the kernel delivers to a pod waits in queues, and a cached one would overtake it. A UDP flow therefore
@@ -56,8 +57,11 @@ always_inline int find_action(struct __sk_buff *skb, const struct packet *packet
 		return 0;
 	}
 	*action = flow->action;
+	__u16 observed = flow->last_change;
 	flow->action.next_id += segments ?: 1;
 	bpf_spin_unlock(&entry->lock);
+	if (observed != (__u16)settings.last_change && is_outdated(&packet->signature, action, from, observed))
+		return 0;
 	if (action->last_learned) {
 		__u32 time = bpf_ktime_get_ns();
 		if (time - action->last_learned < PAUSE_NS && time - action->first_learned < MAX_WAIT_NS)

@@ -8,6 +8,7 @@ use netlink_packet_route::RouteNetlinkMessage;
 use tartan_dataplane::{Key, Link, LinkKind, PortMac, Row, Step, StepError};
 use tartan_model::{Family, IfName};
 
+use crate::fast_path::Affected;
 use crate::kernel::Kernel;
 use crate::message::lookup;
 use crate::read::LinkInfo;
@@ -39,8 +40,7 @@ enum Group {
 impl Kernel {
     /// Applies steps in order and returns one result per step. A failed step does not stop later steps.
     ///
-    /// Steps on the policy table are the exception: they are all applied in one transaction, at the position of the
-    /// first.
+    /// Steps on the policy table are the exception: they are all applied together, at the position of the first.
     pub fn apply(&mut self, steps: &[Step]) -> Vec<StepResult> {
         let mut answers = Vec::with_capacity(steps.len());
         let mut unguarded = Unguarded::default();
@@ -75,7 +75,9 @@ impl Kernel {
                 }
                 _ => self.send_rest(run),
             });
-            self.fast_path.invalidate();
+            let mut affected = Affected::default();
+            run.iter().for_each(|step| affected.add_step(step, &self.links));
+            self.fast_path.invalidate(affected);
         }
         answers
     }
@@ -121,12 +123,13 @@ impl Kernel {
         answers
     }
 
-    /// Applies all steps on the policy table in one transaction. If the kernel accepts it, the written rows are
+    /// Applies all steps on the policy table. If the kernel accepts them, the written rows are
     /// reported as events without reading them back.
     fn apply_policy(&mut self, steps: &[Step]) -> Vec<StepResult> {
         let steps: Vec<&Step> = steps.iter().filter(|step| matches!(step.key(), Key::Policy(_))).collect();
         let Some(filter) = &mut self.filter else { return vec![Err(no_filter()); steps.len()] };
         let outcome = filter.policy.apply(&steps);
+        self.fast_path.invalidate(outcome.affected);
         self.pending.rows.extend(outcome.notices);
         self.pending.policy_stale |= outcome.is_stale;
         outcome.results
@@ -178,7 +181,7 @@ impl Kernel {
         let mut answers = self.send_all(before);
         if !after.is_empty() {
             // Cached flows also still use the old route.
-            self.fast_path.invalidate();
+            self.fast_path.invalidate(Affected::All);
             sys::wait_rcu_grace_period();
             answers.extend(self.send_all(after));
         }

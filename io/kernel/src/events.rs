@@ -39,8 +39,9 @@ const GROUPS: [u32; 12] = [
     libc::RTNLGRP_IPV6_RULE,
     libc::RTNLGRP_NEXTHOP,
 ];
-/// Message type for a change of a per-link or global network sysctl (linux/rtnetlink.h).
-const RTM_NEWNETCONF: u16 = 80;
+// Message types for changes of per-link or global network sysctls (linux/rtnetlink.h).
+pub(crate) const RTM_NEWNETCONF: u16 = 80;
+pub(crate) const RTM_DELNETCONF: u16 = 81;
 
 /// The changes that the kernel has reported since the last poll.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

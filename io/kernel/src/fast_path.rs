@@ -1,23 +1,26 @@
 //! Keeps the flow cache attached to the links of a [`FastPathSetup`], and invalidates it when the node's network changes.
 
+mod affected;
 mod hooks;
 mod neighbors;
 mod relaxer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
+use std::net::IpAddr;
 use std::os::fd::BorrowedFd;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use tartan_bpf::{
     BpfError, CacheLoader, CacheOptions, CacheUsage, FlowCache, FollowedConnections, Guards, LinkRole,
-    LoadedCache, SharedMaps,
+    LoadedCache, SharedMaps, Subject,
 };
 use tartan_dataplane::{FastPathSetup, LinkKind, SysctlKey};
 use tartan_model::IfName;
 use thiserror::Error;
 
+pub(crate) use affected::Affected;
 pub(crate) use hooks::LinkHooks;
 
 use crate::conntrack::{Conntrack, Outdated};
@@ -26,7 +29,7 @@ use crate::read::Links;
 use crate::sysctl::Settings;
 use crate::{KernelError, Refused, Rtnl, tc};
 use hooks::Attached;
-use neighbors::Neighbors;
+pub(crate) use neighbors::Neighbors;
 use relaxer::Relaxer;
 
 /// The sysctls with which earlier builds relaxed all of the node's conntrack entries.
@@ -87,6 +90,8 @@ pub(crate) struct FastPath {
     has_guard: bool,
     /// The links that the cache was attached to, or that refused it.
     links: BTreeMap<u32, LinkRole>,
+    /// The link of each address of those pods.
+    pod_links: BTreeMap<IpAddr, u32>,
     /// The pods' links that refused it.
     skipped: BTreeSet<u32>,
     /// Links that are new or deleted, or whose classifiers may have changed.
@@ -100,9 +105,22 @@ pub(crate) struct FastPath {
 }
 
 impl FastPath {
-    /// Invalidates all entries. Call this after every change of rules, routes, links or neighbors.
-    pub(crate) fn invalidate(&mut self) {
-        if let Some(Err(error)) = self.cache.as_mut().map(FlowCache::invalidate) {
+    /// Invalidates entries. Call this after every change of rules, routes, links or neighbors.
+    pub(crate) fn invalidate(&mut self, affected: Affected) {
+        let Some(cache) = &mut self.cache else { return };
+        let result = match affected {
+            Affected::All => cache.invalidate(),
+            Affected::Only(subjects) if subjects.is_empty() => Ok(()),
+            Affected::Only(subjects) => {
+                // A pod's policies also apply to the flows that use it as their next hop.
+                let link_of = |subject: &Subject| match subject {
+                    Subject::Address(address) => self.pod_links.get(address).copied().map(Subject::Link),
+                    Subject::Link(_) | Subject::Mac(_) => None,
+                };
+                cache.invalidate_only(subjects.iter().filter_map(link_of).chain(subjects.iter().copied()))
+            }
+        };
+        if let Err(error) = result {
             tracing::error!("{error}; cached flows follow the last change only after one second");
         }
     }
@@ -208,6 +226,9 @@ impl FastPath {
         }
         let wanted = node.roles(setup)?;
         self.release_links(node, &wanted);
+        let pods = node.links.indexes().filter_map(|(name, index)| Some((setup.pods.get(name)?, index)));
+        self.pod_links =
+            pods.flat_map(|(addresses, link)| addresses.iter().map(move |it| (*it, link))).collect();
         if self.cache.is_none() && self.loader.is_none() {
             self.start_loader(node, wanted.keys().copied())?;
         }
@@ -277,7 +298,7 @@ impl Node<'_> {
         let mut roles = BTreeMap::new();
         for (name, index) in self.links.indexes() {
             let is_ours = self.links.ours(index).is_some();
-            if is_ours && setup.pods.contains(name) {
+            if is_ours && setup.pods.contains_key(name) {
                 roles.insert(index, LinkRole::Pod);
             } else if is_ours && setup.tunnels.contains(name) {
                 roles.insert(index, LinkRole::Tunnel);

@@ -17,7 +17,7 @@ use tartan_model::{Family, IfName, Mac};
 
 use crate::announce::Announcer;
 use crate::events::{EventDecoder, KernelEvents, Listener};
-use crate::fast_path::{FastPath, FastPathError, Node};
+use crate::fast_path::{Affected, FastPath, FastPathError, Neighbors, Node};
 use crate::marks::{LOOPBACK, Marks, PROTOCOL};
 use crate::message::link_by_index;
 use crate::programs::Programs;
@@ -107,8 +107,8 @@ impl Filter {
             (self.foreign, self.foreign_nat) = (None, None);
         }
         self.has_unread_limits |= changes.foreign_contents;
-        if changes.any {
-            fast_path.invalidate();
+        if changes.concerns_any_flow {
+            fast_path.invalidate(Affected::All);
         }
         changes
     }
@@ -281,7 +281,7 @@ impl Kernel {
     /// Fails if the kernel's state cannot be read.
     pub fn read(&mut self, sysctls: &[SysctlKey]) -> Result<KernelState, KernelError> {
         self.listener.drain(|_| ());
-        self.fast_path.invalidate();
+        self.fast_path.invalidate(Affected::All);
         self.fast_path.note_all_links();
         self.pending = KernelEvents::default();
         sysctls.iter().for_each(|key| self.subscribe_to_sysctl(key));
@@ -607,18 +607,17 @@ impl Kernel {
             replaced_sysctls: Vec::new(),
             classifiers: BTreeSet::new(),
         };
-        let mut has_changed = false;
+        let mut affected = Affected::default();
         let is_complete = self.listener.drain(|message| {
-            has_changed |= !self.fast_path.neighbors.is_refresh(&message);
+            affected.add_message(&message, decoder.links, &mut self.fast_path.neighbors);
             decoder.decode(message);
         });
         let EventDecoder { replaced_sysctls, classifiers, .. } = decoder;
         if !is_complete {
-            self.fast_path.neighbors.clear();
+            self.fast_path.neighbors = Neighbors::default();
+            affected = Affected::All;
         }
-        if has_changed || !is_complete {
-            self.fast_path.invalidate();
-        }
+        self.fast_path.invalidate(affected);
         self.restore_guards(&classifiers);
         self.pending.lost |= !is_complete;
         if let Some(filter) = &mut self.filter {
@@ -628,7 +627,7 @@ impl Kernel {
             self.pending.policy_stale |= changes.policy_stale;
         }
         if self.xfrm.as_mut().is_some_and(|xfrm| xfrm.receive_events(&mut self.pending)) {
-            self.fast_path.invalidate();
+            self.fast_path.invalidate(Affected::All);
         }
         replaced_sysctls.iter().for_each(|key| self.watch.forget(key));
         for key in self.watch.drain().into_iter().chain(replaced_sysctls) {
@@ -692,14 +691,17 @@ impl Kernel {
     }
 
     fn read_neighbors(&mut self) -> Result<Vec<Row>, KernelError> {
-        let mut rows = Vec::new();
+        let (mut rows, mut neighbors) = (Vec::new(), Neighbors::default());
+        neighbors.is_complete = true;
         for family in Family::ALL {
             let dump = self.requests.dump(&tables::neighbors(family))?;
+            dump.messages().for_each(|message| _ = neighbors.update(&message));
             rows.extend(parsed(&dump).filter_map(|message| match message {
                 RouteNetlinkMessage::NewNeighbour(entry) => self.links.neighbor(&entry)?.1.map(Row::Neighbor),
                 _ => None,
             }));
         }
+        self.fast_path.neighbors = neighbors;
         Ok(rows)
     }
 

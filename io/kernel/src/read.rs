@@ -471,7 +471,7 @@ pub(crate) fn from_route(address: &RouteAddress) -> Option<IpAddr> {
     }
 }
 
-fn to_mac(bytes: &[u8]) -> Option<Mac> {
+pub(crate) fn to_mac(bytes: &[u8]) -> Option<Mac> {
     bytes.try_into().ok().map(Mac::from_bytes)
 }
 

@@ -65,11 +65,11 @@ pub(crate) fn set_int(socket: BorrowedFd<'_>, level: i32, option: i32, value: i3
 /// Takes 5 to 20 ms, or longer on a busy machine.
 ///
 /// Forwarding runs under RCU, and `MEMBARRIER_CMD_GLOBAL` calls `synchronize_rcu` (kernel/sched/membarrier.c). The call
-/// does nothing on a single CPU and is rejected with `nohz_full`.
+/// does nothing on a single CPU. It is rejected with `nohz_full`, and a pause must then do.
 pub(crate) fn wait_rcu_grace_period() {
     // SAFETY: the call takes only integers and accesses no memory of this process.
-    unsafe {
-        libc::syscall(libc::SYS_membarrier, libc::MEMBARRIER_CMD_GLOBAL, 0, 0);
+    if unsafe { libc::syscall(libc::SYS_membarrier, libc::MEMBARRIER_CMD_GLOBAL, 0, 0) } != 0 {
+        std::thread::sleep(std::time::Duration::from_millis(10));
     }
 }
 

@@ -25,13 +25,13 @@ const MAX_ROUNDS: usize = 3;
 const MAX_REPAIR_LINES: u32 = 30;
 const REPAIR_LOG_PERIOD: Duration = Duration::from_secs(60);
 
-/// Controls whether the links and neighbor entries of deleted pods are removed now. Removing a link waits for an RCU
-/// grace period in the kernel, about 20 ms. Links that are removed together share one wait, so removals are batched.
+/// Controls whether leftovers are removed now: the links and neighbor entries of deleted pods, and unused policy
+/// definitions. Each removal waits for an RCU grace period, about 20 ms, which the objects of one batch share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sweep {
-    /// Keeps deleted pods' links and neighbor entries until a later call passes [`Sweep::Now`].
+    /// Keeps leftovers until a later call passes [`Sweep::Now`].
     Later,
-    /// Removes all deleted pods' links and neighbor entries in one batch.
+    /// Removes all leftovers in one batch.
     Now,
 }
 
@@ -353,7 +353,7 @@ impl<S: Ord + Clone> Reconciler<S> {
         !self.failed.is_empty()
     }
 
-    /// Returns true if links or neighbor entries of deleted pods are waiting to be removed in a batch.
+    /// Returns true if leftovers are waiting to be removed in a batch.
     pub fn has_leftovers(&self) -> bool {
         self.may_remove && self.dirty.iter().any(|key| self.is_leftover(key))
     }
@@ -387,7 +387,9 @@ impl<S: Ord + Clone> Reconciler<S> {
     /// Returns the steps that would be applied if `want` were the desired state, without applying them.
     pub fn plan(&self, want: &Rows) -> Vec<Step> {
         let may_remove = |step: &Step| self.may_remove && !self.desired.is_only_expected(&step.key());
-        let steps = diff(want, &self.observed).into_iter();
+        // Unused policy definitions have no effect, and disappear with the next sweep.
+        let is_unused = |step: &Step| matches!(step, Step::Remove { row: row @ Row::Policy(_) } if self.is_leftover(&row.key()));
+        let steps = diff(want, &self.observed).into_iter().filter(|step| !is_unused(step));
         let steps = steps.filter(|step| !matches!(step, Step::Remove { .. }) || may_remove(step));
         guard(steps.collect(), &self.observed, &self.role).0
     }
@@ -438,9 +440,15 @@ impl<S: Ord + Clone> Reconciler<S> {
         !matches!(step, Step::Remove { .. }) || self.desired.rows().get(&step.key()).is_some()
     }
 
-    /// Returns true if the key is a harmless leftover of a deleted pod: its veth, or its neighbor entry on a bridge.
+    /// Returns true if the key is a harmless leftover: a deleted pod's veth or its neighbor entry on a bridge, or a
+    /// policy definition that nothing uses any more.
     fn is_leftover(&self, key: &Key) -> bool {
         let (link, kind) = match key {
+            Key::Policy(policy) => {
+                let is_desired = |key| self.desired.rows().policy(key).is_some();
+                return policy.definition().is_some_and(|it| !is_desired(it) && is_desired(PolicyKey::Table))
+                    && self.observed.rows.get(key).is_some();
+            }
             Key::Link(name) => (name, LinkKind::Veth),
             Key::Neighbor(bridge, _) => (bridge, LinkKind::Bridge),
             _ => return false,
@@ -469,7 +477,7 @@ impl<S: Ord + Clone> Reconciler<S> {
                 }
             }
             if let Err(error) = outcome {
-                // Policy steps are applied in one transaction and fail together, so only the first failure is reported.
+                // Policy steps fail together, so only the first failure is reported.
                 if matches!(key, Key::Policy(_)) && mem::replace(&mut policy_failed, true) {
                     debug!("failed: {step}: {error}");
                     self.failed.insert(key, error.to_string());

@@ -48,7 +48,7 @@ fn inside_a_virtual_machine() {
     let step = |what: &str| println!("{:>6.1} s: {what}", begin.elapsed().as_secs_f64());
     let lab = Lab::up("vm", &["--preset", "canal", "--nodes", "2", "--pods", "0", "--family", "dual"]);
     step("the lab is up");
-    add_pods(&lab, &["web@n1", "friend@n1", "foe@n2"]);
+    add_pods(&lab, &["web@n1", "friend@n2", "foe@n2"]);
     assert!(lab.full_within(PATIENCE).is_some(), "{}", lab.status("n1"));
     let guards = lab.ask("n1", &["status"])["guards"].clone();
     assert_eq!(guards, if has_programs() { "programs" } else { "rules" });
@@ -68,11 +68,15 @@ fn inside_a_virtual_machine() {
         })
     };
     assert_eq!(verdicts(), [2, 0], "policy");
+    // The sender's node has denied them, by the elements for remote pods.
+    let ruleset = lab.on_node("n2", &["nft", "list", "ruleset"]);
+    let (_, denials) = ruleset.split_once("chain deny_ingress").unwrap();
+    assert!(!denials.split('}').next().unwrap().contains("packets 0 "), "{ruleset}");
     step("policy holds");
     // Who lies about its address is not heard.
     let forged = "ip address add 10.244.99.99/32 dev eth0; ! ping -n -q -c1 -W1 -I 10.244.99.99 ";
-    lab.in_pod("friend", &["sh", "-c", &format!("{forged}{}", lab.addresses("default/foe")[0])]);
-    let denied = || lab.ask("n1", &["denied"]).to_string().contains(r#""reason":"ipv4""#);
+    lab.in_pod("friend", &["sh", "-c", &format!("{forged}{}", web[0])]);
+    let denied = || lab.ask("n2", &["denied"]).to_string().contains(r#""reason":"ipv4""#);
     wait_until("the forgery is counted", PATIENCE, denied);
     step("a forgery was denied");
     // Everything goes on while an agent is dead, and is as it was when another program has flushed the rules.

@@ -10,11 +10,14 @@
 )]
 
 use std::path::Path;
+use std::thread;
 use std::time::Duration;
 
+use tartan_scenarios::policies::{add_pods, apply, entry, only_from};
+use tartan_scenarios::streams::{Kind, Stream};
 use tartan_scenarios::{
-    Container, Lab, Probes, programs, programs_of_54023dff, programs_of_24696540, release_0_1_0, run_command,
-    run_plugin, wait_until,
+    CROWD_POOLS, Container, Flood, Lab, Place, Probes, pod_of_peer, programs, programs_of_54023dff,
+    programs_of_24696540, release_0_1_0, run_command, run_plugin, wait_until,
 };
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
@@ -84,6 +87,41 @@ fn releases_share_a_cluster_on_sqlite() {
 #[test]
 fn releases_share_a_cluster_on_etcd() {
     upgrade_and_downgrade("t-mixed-e", "etcd");
+}
+
+/// Each agent replaces the other's policy table, because the layouts differ.
+#[test]
+fn policies_hold_while_the_table_of_24696540_is_replaced() {
+    let Some(old) = programs_of_24696540() else { return };
+    let dual = ["--preset", "canal", "--nodes", "2", "--pods", "0", "--family", "dual", "--set", CROWD_POOLS];
+    let lab = Lab::up("t-layout", &dual);
+    add_pods(&lab, &["friend@n1", "foe@n1", "near@n1", "far@n2"]);
+    apply(&lab, &["near", "far"].map(|app| only_from(app, &["friend"])).join("---\n"));
+    lab.add_crowd(0..1);
+    let identity = |number: usize| {
+        let app = format!("app=a{number}");
+        [pod_of_peer(0, number, Some(&app)), entry(&format!("a{number}"), &app, Some("app=friend"))]
+    };
+    lab.write_entries(&Vec::from_iter((0..100).flat_map(identity)));
+    let servers = ["near", "far"].map(|pod| Place::pod(&lab, pod));
+    let friend = lab.netns("default_friend");
+    let streams = servers.each_ref().map(|to| Stream::start(Kind::Ask, &friend, &to.netns, to.address, 7000));
+    let switch_to = |folder: &Path, is_new: bool| {
+        for node in ["n1", "n2"] {
+            lab.restart_agent_of(folder, node);
+            wait_until("the table is replaced", PATIENCE, || {
+                let table = lab.lab(&["node", "exec", node, "--", "nft", "list", "ruleset"]).stdout;
+                table.contains("default/a99")
+                    && table.contains("remote_ports") == is_new
+                    && !table.contains("temporary")
+            });
+        }
+        assert!(streams.iter().all(Stream::lives));
+    };
+    let count = |during: &dyn Fn()| Flood::count(&lab, ["friend", "foe"], &["near", "far"], during);
+    switch_to(&old, false);
+    count(&|| thread::sleep(Duration::from_millis(300))).assert_exact();
+    count(&|| switch_to(&programs(), true)).assert_exact();
 }
 
 #[test]

@@ -44,6 +44,9 @@ const ROWS: &[Row] = &[
     row("sets", "500 random sets of policies of all languages: packets and `explain` against the reference")
         .of("policy", "random")
         .with("TARTAN_POLICY_SETS", "500"),
+    row("replacements", "an identity, and then the policy table, is replaced 1,000 times: no packet gets a wrong verdict")
+        .of("kernel-integration", "policy::replacement::replacing_")
+        .with("TARTAN_REPLACEMENTS", "1000"),
     row("forecasts", "200 random changes of policies: what `plan` says of packets and streams comes true")
         .of("policy", "foretell")
         .with("TARTAN_FORECASTS", "200"),

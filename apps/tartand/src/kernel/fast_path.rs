@@ -174,7 +174,7 @@ impl FastPathSync {
                 return Ok(());
             }
             let has_cache = |link: &IfName| attached.as_ref().is_ok_and(|links| links.contains(link));
-            self.pod_links = setup.pods.iter().map(|link| (link.clone(), has_cache(link))).collect();
+            self.pod_links = setup.pods.keys().map(|link| (link.clone(), has_cache(link))).collect();
             self.failure =
                 attached.err().map(|error| Failure { message: error_chain(&error), at: now, pause });
         }
@@ -191,7 +191,7 @@ impl FastPathSync {
             None => now,
         };
         let pods: BTreeMap<IfName, Instant> =
-            setup.pods.iter().map(|link| (link.clone(), start(link))).collect();
+            setup.pods.keys().map(|link| (link.clone(), start(link))).collect();
         for (link, start) in pods.iter().filter(|(_, start)| **start > now) {
             setup.pods.remove(link);
             self.wake_at(*start);

@@ -75,8 +75,8 @@ pub enum Statement {
     },
     /// Sets the packet's priority to the value that a map has for these fields.
     SetPriority(Name, Vec<Field>),
-    /// Sets the packet's priority to 0.
-    ClearPriority,
+    /// Sets the packet's priority to a constant.
+    SetPriorityTo(u32),
     /// Overwrites [`Field::SourcePort`] or [`Field::DestinationPort`] of this packet, without connection tracking.
     SetPort(Field, u16),
     /// Exempts the packet from connection tracking.
@@ -184,8 +184,13 @@ pub enum Field {
     CtDestination(CtDirection, Family),
     CtSourcePort(CtDirection),
     CtDestinationPort(CtDirection),
-    /// These bits of the conntrack mark. It must be the only field of a lookup.
+    /// These bits of a port. Like the following fields, it is valid only in the key of a lookup.
+    CtSourcePortBits(CtDirection, u16),
+    CtDestinationPortBits(CtDirection, u16),
+    /// These bits of the conntrack mark.
     CtMark(u32),
+    /// A number in host byte order.
+    Constant(u32),
 }
 
 pub fn is(field: Field, value: impl Into<Cow<'static, [u8]>>) -> Statement {

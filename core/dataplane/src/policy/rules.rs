@@ -5,6 +5,7 @@
 
 pub mod hosts;
 pub mod peers;
+pub mod remote;
 mod shared;
 pub mod strays;
 
@@ -28,6 +29,8 @@ use crate::nftables::{
 };
 use crate::reserved::{mark, priority};
 
+/// The base chain for forwarded packets.
+pub const FORWARD: &str = "forward";
 /// Chain that evaluates a connection that is not marked with the current policy generation, and marks it if allowed.
 const EVALUATE: &str = "judge";
 /// Chain that evaluates a connection like [`EVALUATE`], but does not mark it with the policy generation.
@@ -45,7 +48,7 @@ pub fn sets(stages: &BTreeSet<Stage>) -> Vec<Set> {
         all.extend(Direction::ALL.map(|direction| identity_map(direction, family)));
         all.extend([&LOCAL_PODS, &ISOLATED, &TO_NODE_PODS, &HAIRPIN].map(|sets| &sets[family]));
     }
-    all.into_iter().cloned().chain(hosts::sets(stages)).collect()
+    all.into_iter().chain(remote::sets()).cloned().chain(hosts::sets(stages)).collect()
 }
 
 /// Returns the static chains, including those for the given stages of policies on the node's interfaces.
@@ -55,7 +58,9 @@ pub fn sets(stages: &BTreeSet<Stage>) -> Vec<Set> {
 /// packet is still evaluated.
 pub fn chains(epoch: Epoch, stages: &BTreeSet<Stage>) -> Vec<Chain> {
     let has_pre_dnat = stages.contains(&Stage::BeforeDnat);
-    let mut forward = vec![strays::entry(), accept_current_epoch()];
+    // While the table is replaced, the host chains of both tables must see `PRE_DNAT_ALLOWED`, so it is cleared here.
+    let mut forward = Vec::from_iter(has_pre_dnat.then(|| vec![Statement::Unmark(mark::PRE_DNAT_ALLOWED)]));
+    forward.extend([strays::entry(), accept_current_epoch()]);
     forward.extend(has_pre_dnat.then(|| vec![is_reply(), goto(EVALUATE_ONLY)]));
     forward.push(vec![goto(EVALUATE)]);
     // Most packets arrive on the uplink, and are accepted at once. The rest share a single `goto`, because the kernel
@@ -77,11 +82,12 @@ pub fn chains(epoch: Epoch, stages: &BTreeSet<Stage>) -> Vec<Chain> {
         Chain::new(EVALUATE, evaluate(&goto(MARK_EPOCH))),
     ];
     all.extend(strays::chains());
+    all.extend(remote::chains());
     all.extend(has_pre_dnat.then(|| Chain::new(EVALUATE_ONLY, evaluate(&ACCEPT))));
     all.extend([
         Chain::new(FROM_POD_ADDRESS, vec![accept_current_epoch(), vec![goto(EVALUATE)]]),
         Chain::new(TO_NODE, to_node()),
-        Chain::filter("forward", Hook::Forward, priority::POD_POLICY, forward),
+        Chain::filter(FORWARD, Hook::Forward, priority::POD_POLICY, forward),
         Chain::filter("input", Hook::Input, priority::POD_POLICY_INPUT, input),
         Chain::filter("output", Hook::Output, priority::POD_POLICY, output),
     ]);
@@ -134,6 +140,7 @@ fn evaluate(allowed: &Statement) -> Vec<Rule> {
     for direction in [Direction::Egress, Direction::Ingress] {
         rules.extend(Family::ALL.map(|family| vec![by_identity(direction, family)]));
     }
+    rules.push(remote::entry());
     rules.extend(Family::ALL.map(strays::through_pod));
     rules.push(vec![allowed.clone()]);
     rules

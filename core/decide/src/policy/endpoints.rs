@@ -10,7 +10,7 @@ use tartan_objects::label::Labels;
 use tartan_policy::form::{Endpoint, NamedPort};
 
 use crate::PolicyState;
-use crate::policy::aliases::Alias;
+use crate::policy::aliases::{Alias, AliasKind};
 use crate::policy::inputs::PolicyInputs;
 
 /// Identifies an endpoint that policies can select.
@@ -61,7 +61,7 @@ pub(crate) fn remote_endpoint(
     Some(Endpoint { has_proxy, ..built })
 }
 
-/// Returns the aliases of a pod, or `None` if the pod is neither on a bridge of this node nor in a segment.
+/// Returns the aliases of a pod, or `None` if the pod is neither on this node nor in a segment.
 pub(crate) fn aliases_of(
     inputs: PolicyInputs<'_>,
     id: &EndpointId,
@@ -70,7 +70,13 @@ pub(crate) fn aliases_of(
     let EndpointId::Pod(node, key) = id else { return None };
     if *node == inputs.local.id() {
         let endpoint = &inputs.workloads.endpoint(key)?.endpoint;
-        return (endpoint.attachment == Attachment::Bridge).then(|| Alias::of_local(endpoint.mac, addresses));
+        let mut aliases = Alias::of_local(endpoint.mac, addresses);
+        if endpoint.attachment != Attachment::Bridge {
+            // A remote pod of a segment may have the same link-local address, and must not be bound to it as well.
+            let has_segment = inputs.networks.iter().any(|network| network.is_segment());
+            aliases.retain(|alias| has_segment && alias.kind == AliasKind::Local);
+        }
+        return Some(aliases);
     }
     let published = inputs.workloads.published_at(node, key)?;
     let is_in_segment = inputs.networks.get(&published.network)?.is_segment();

@@ -285,8 +285,12 @@ impl PolicyState {
     pub(crate) fn update_all(&mut self, inputs: PolicyInputs<'_>) -> BTreeSet<Scope> {
         let segments = inputs.networks.iter().filter(|network| network.is_segment());
         self.rulebook.set_segment(segments.flat_map(Network::ranges).collect());
+        let enforcing = inputs.networks.iter().filter(|network| network.policy);
+        let changes = self.rulebook.set_pod_ranges(&Vec::from_iter(enforcing.flat_map(Network::ranges)));
+        let mut scopes = self.absorb(changes);
         let nodes = inputs.workloads.publishers().chain([self.local]);
-        nodes.flat_map(|node| self.update_node(node, inputs)).collect()
+        scopes.extend(nodes.flat_map(|node| self.update_node(node, inputs)));
+        scopes
     }
 
     fn update(&mut self, id: &EndpointId, inputs: PolicyInputs<'_>) -> BTreeSet<Scope> {

@@ -3,20 +3,21 @@
 use std::net::IpAddr;
 
 use tartan_dataplane::policy as rows;
-use tartan_model::Endpoint;
+use tartan_model::{Attachment, Endpoint};
 use tartan_objects::network::Network;
 use tartan_policy::PeerTier;
 use tartan_policy::form::Direction;
 
 use crate::policy::aliases::{Alias, AliasKind};
 use crate::policy::endpoints::EndpointId;
-use crate::policy::host_rows;
+use crate::policy::{host_rows, remote_rows};
 use crate::{Condition, Scope, World};
 
 /// Returns true if policies evaluate the stray frames, such as broadcasts, that reach this local pod. See
 /// [`super::aliases`].
 pub(crate) fn evaluates_stray_frames(world: &World, endpoint: &Endpoint) -> bool {
     world.local.is_ready()
+        && endpoint.attachment == Attachment::Bridge
         && !world.policy.aliases().of(&EndpointId::pod(world.local.id(), &endpoint.key)).is_empty()
 }
 
@@ -30,33 +31,27 @@ pub(crate) fn decide_policy(world: &World, scope: &Scope) -> Vec<rows::PolicyRow
         Scope::Policy => return table_rows(world),
         Scope::HostEndpoint(name) => return host_rows::host_rows(&world.policy, name),
         Scope::AddressSet(id) => address_set(world, *id).map(rows::PolicyRow::AddressSet),
-        Scope::Identity(id) => identity_row(world, *id).map(rows::PolicyRow::Identity),
-        Scope::PeerSet(id) => peer_set_row(world, *id).map(rows::PolicyRow::PeerSet),
-        Scope::PeerSetEntry(id, address) => {
-            let alias_entry = || world.policy.aliases().entry(*id, *address);
-            world.policy.engine().peer_set_entry(*id, *address).or_else(alias_entry).map(|judgement| {
-                let (set, address) = (rows::PeerSetId(*id), *address);
-                rows::PolicyRow::PeerSetEntry(rows::PeerSetEntry { set, address, verdict: judgement })
-            })
-        }
-        Scope::RemotePod(address) => return remote_rows(world, *address),
+        Scope::Identity(id) => identity_row(world, *id),
+        Scope::PeerSet(id) => peer_set_row(world, *id),
+        Scope::PeerSetEntry(id, address) => entry_row(world, *id, *address),
+        Scope::RemotePod(address) => return remote_pod_rows(world, *address),
         Scope::Node | Scope::Network(_) | Scope::Peer(_) | Scope::Endpoint(_) => None,
     };
     row.into_iter().collect()
 }
 
 /// Returns the rows for a remote pod's address, which is either an assigned address or a link-local one.
-fn remote_rows(world: &World, address: IpAddr) -> Vec<rows::PolicyRow> {
+fn remote_pod_rows(world: &World, address: IpAddr) -> Vec<rows::PolicyRow> {
     let alias = world.policy.aliases().remote(address);
     let identities = world.policy.engine().remote_identities(alias.map_or(address, |(_, assigned)| assigned));
-    let bindings = Direction::ALL.into_iter().zip(identities).filter_map(|(direction, identity)| {
-        let identity = rows::IdentityId(identity?);
-        Some(rows::PolicyRow::AddressBinding(rows::AddressBinding {
-            direction,
-            address,
-            identity,
-            about: String::new(),
-        }))
+    let bindings = Direction::ALL.into_iter().zip(identities).filter_map(|(direction, id)| {
+        let (identity, about) = (rows::IdentityId(id?), String::new());
+        Some(match direction {
+            Direction::Ingress => remote_rows::binding(address, id?),
+            Direction::Egress => {
+                rows::PolicyRow::AddressBinding(rows::AddressBinding { direction, address, identity, about })
+            }
+        })
     });
     bindings.chain(alias.map(|(mac, _)| rows::PolicyRow::Station(mac))).collect()
 }
@@ -77,8 +72,20 @@ fn address_set(world: &World, id: u64) -> Option<rows::AddressSet> {
     Some(rows::AddressSet { id: rows::AddressSetId(id), ranges })
 }
 
-fn identity_row(world: &World, id: u64) -> Option<rows::Identity> {
+fn entry_row(world: &World, id: u64, address: IpAddr) -> Option<rows::PolicyRow> {
+    let engine = world.policy.engine();
+    let verdict = engine.peer_set_entry(id, address).or_else(|| world.policy.aliases().entry(id, address))?;
+    if engine.peer_set(id)?.is_remote_ingress {
+        return Some(remote_rows::entry(id, address, verdict));
+    }
+    Some(rows::PolicyRow::PeerSetEntry(rows::PeerSetEntry { set: rows::PeerSetId(id), address, verdict }))
+}
+
+fn identity_row(world: &World, id: u64) -> Option<rows::PolicyRow> {
     let identity = world.policy.engine().identity(id)?;
+    if identity.is_remote && identity.direction == Direction::Ingress {
+        return Some(remote_rows::identity(id, identity));
+    }
     let ports = identity.classes.iter().map(|class| rows::PortClass {
         protocol: class.protocol,
         first: class.first,
@@ -86,7 +93,7 @@ fn identity_row(world: &World, id: u64) -> Option<rows::Identity> {
         clients: class.clients,
         peers: rows::PeerSetId(class.peers),
     });
-    Some(rows::Identity {
+    Some(rows::PolicyRow::Identity(rows::Identity {
         id: rows::IdentityId(id),
         direction: identity.direction,
         stage: identity.stage,
@@ -94,13 +101,16 @@ fn identity_row(world: &World, id: u64) -> Option<rows::Identity> {
         otherwise: rows::PeerSetId(identity.otherwise),
         about: identity.description.clone(),
         is_remote: identity.is_remote,
-    })
+    }))
 }
 
 /// Converts a peer set to a row. In the compiler, the last tier can pass a connection on to the peer set's default
 /// verdict. The kernel's last tier cannot, so the default verdict is written into that tier.
-fn peer_set_row(world: &World, id: u64) -> Option<rows::PeerSet> {
+fn peer_set_row(world: &World, id: u64) -> Option<rows::PolicyRow> {
     let set = world.policy.engine().peer_set(id)?;
+    if set.is_remote_ingress {
+        return Some(remote_rows::peer_set(id, set));
+    }
     let step = |(id, verdict): &(u64, Option<rows::StageVerdict>)| (rows::AddressSetId(*id), *verdict);
     let tier = |tier: &PeerTier| {
         let steps = tier.steps.iter().map(step).collect();
@@ -114,7 +124,7 @@ fn peer_set_row(world: &World, id: u64) -> Option<rows::PeerSet> {
         }
         otherwise = *end.get_or_insert(set.otherwise);
     }
-    Some(rows::PeerSet {
+    Some(rows::PolicyRow::PeerSet(rows::PeerSet {
         id: rows::PeerSetId(id),
         direction: set.direction,
         by_packet: set.by_packet,
@@ -122,7 +132,7 @@ fn peer_set_row(world: &World, id: u64) -> Option<rows::PeerSet> {
         ranges: set.ranges.to_vec(),
         otherwise,
         tiers,
-    })
+    }))
 }
 
 /// Returns a warning if a pod denies all traffic in a direction because its policies exceed the compiler's limit.
@@ -174,9 +184,9 @@ pub(crate) fn endpoint_rows(world: &World, endpoint: &Endpoint) -> Vec<rows::Pol
         let is_tag = *kind == AliasKind::Receiver;
         rows.extend(address_rows(*name, if is_tag { &[Direction::Ingress] } else { &Direction::ALL }));
     }
-    if !aliases.is_empty() {
+    if evaluates_stray_frames(world, endpoint) {
         rows.push(rows::PolicyRow::Station(endpoint.mac));
-    } else if identities.iter().any(|(direction, _)| *direction == Direction::Egress) {
+    } else if aliases.is_empty() && identities.iter().any(|(direction, _)| *direction == Direction::Egress) {
         // From its link-local address, a routed pod can reach only its own node, so only egress is bound.
         rows.extend(address_rows(endpoint.mac.link_local(), &[Direction::Egress]));
     }

@@ -39,7 +39,7 @@ pub fn fast_path(world: &World) -> Result<FastPathSetup, NoFastPath> {
         world.local.uplink_addresses().map(|local| vxlan_device(network.vxlan.vni, local.family()))
     });
     Ok(FastPathSetup {
-        pods: pods.map(|pod| pod.link.clone()).collect(),
+        pods: pods.map(|pod| (pod.link.clone(), pod.addresses.clone())).collect(),
         tunnels: tunnels.collect(),
         uplink: world.local.uplink().map(|uplink| uplink.name.clone()),
         router_links: world.local.router_links().iter().map(|link| link.name.clone()).collect(),

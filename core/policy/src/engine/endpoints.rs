@@ -76,8 +76,7 @@ impl<K: Key> Engine<K> {
             let Some(entry) = self.endpoints.get(slot) else { continue };
             let labels = labels(&self.namespaces, &self.accounts, &entry.endpoint);
             let changed = self.index.set_labels(slot, Some(labels));
-            let peer_sets =
-                changed.iter().filter_map(|id| self.peer_sets_by_selector.get(*id)).flatten().copied();
+            let peer_sets = changed.iter().flat_map(|id| self.peer_sets_using(*id, slot)).copied();
             let peer_sets: BTreeSet<PeerSetId> =
                 peer_sets.filter(|id| self.can_have_entry(*id, slot)).collect();
             let addresses = self.addresses(slot);
@@ -137,8 +136,7 @@ impl<K: Key> Engine<K> {
 
     /// Returns the peer set entries (peer set and address) that may depend on this endpoint's labels or named ports.
     pub(super) fn affected_entries(&self, slot: Slot) -> BTreeSet<(PeerSetId, IpAddr)> {
-        let by_selector =
-            self.index.matched_by(slot).filter_map(|id| self.peer_sets_by_selector.get(id)).flatten();
+        let by_selector = self.index.matched_by(slot).flat_map(|id| self.peer_sets_using(id, slot));
         let has_names = self.endpoints.get(slot).is_some_and(|entry| !entry.endpoint.ports.is_empty());
         let named_port_peer_sets = has_names.then_some(&self.named_port_peer_sets).into_iter().flatten();
         let addresses = self.addresses(slot);
@@ -147,6 +145,12 @@ impl<K: Key> Engine<K> {
             let at = addresses.iter().flat_map(|address| self.sets.at(*address).matched_by);
             let by_set = at.filter_map(|id| self.peer_sets_by_set_selector.get(id)).flatten();
             peer_sets.extend(by_set.filter(|id| self.has_only_local_peers(**id)));
+            let needs_entry = |id: &&PeerSetId| {
+                self.peer_sets
+                    .get(*id)
+                    .is_some_and(|set| addresses.iter().any(|at| set.needs_cidr_entry(*at)))
+            };
+            peer_sets.extend(self.cidr_peer_sets.iter().filter(needs_entry));
         }
         let peer_sets = peer_sets.into_iter().filter(|id| self.can_have_entry(*id, slot));
         peer_sets.flat_map(|id| addresses.iter().map(move |address| (id, *address))).collect()

@@ -6,7 +6,7 @@ use tartan_model::Family;
 
 use super::{
     Changes, Engine, Identity, IdentityCacheKey, IdentityId, Key, MeshRole, PeerSetId, PortClass,
-    with_optimistic_tiers,
+    SharedIdentity, with_optimistic_tiers,
 };
 use crate::definition::PeerSetDefinition;
 use crate::form::{Direction, Policy, Rule, Stage};
@@ -66,11 +66,13 @@ impl<K: Key> Engine<K> {
         let cache_key = self.identity_cache_key(slot, direction)?;
         match self.identity_cache.get(&cache_key) {
             Some(None) => return None,
-            Some(Some(id)) if self.identities.contains_key(id) => {
-                self.identities.entry(*id).and_modify(|(_, users)| *users += 1);
-                return Some(*id);
+            Some(Some((id, serial))) => {
+                if let Some(shared) = self.identities.get_mut(id).filter(|shared| shared.serial == *serial) {
+                    shared.users += 1;
+                    return Some(*id);
+                }
             }
-            _ => {}
+            None => {}
         }
         let IdentityCacheKey { is_remote, is_proxied, .. } = cache_key;
         let ports = cache_key.ports.clone();
@@ -81,7 +83,7 @@ impl<K: Key> Engine<K> {
             return None;
         };
         let id = self.acquire_by_definition(context, definition, about, changes);
-        self.identity_cache.insert(cache_key, Some(id));
+        self.identity_cache.insert(cache_key, self.identities.get(&id).map(|shared| (id, shared.serial)));
         Some(id)
     }
 
@@ -165,14 +167,15 @@ impl<K: Key> Engine<K> {
         changes: &mut Changes<K>,
     ) -> IdentityId {
         let IdentityContext { direction, stage, is_remote, .. } = context;
-        let id = stable_id::assign(&(direction, stage, &definition, &about), |id| {
-            let (existing, _) = self.identities.get(&id)?;
+        let width = definition.otherwise.id_width();
+        let id = stable_id::assign(&(direction, stage, &definition, &about), width, |id| {
+            let existing = self.identity(id)?;
             let is_same =
                 (existing.direction, existing.stage, &existing.description) == (direction, stage, &about);
             Some(is_same && self.matches_definition(existing, &definition))
         });
-        if let Some((_, users)) = self.identities.get_mut(&id) {
-            *users += 1;
+        if let Some(shared) = self.identities.get_mut(&id) {
+            shared.users += 1;
             return id;
         }
         let IdentityDefinition { classes, otherwise, exceeds_limit } = definition;
@@ -185,7 +188,8 @@ impl<K: Key> Engine<K> {
         let classes = classes.collect();
         let identity =
             Identity { direction, stage, classes, otherwise, description: about, is_remote, exceeds_limit };
-        self.identities.insert(id, (identity, 1));
+        self.last_serial += 1;
+        self.identities.insert(id, SharedIdentity { identity, users: 1, serial: self.last_serial });
         changes.identities.insert(id);
         id
     }
@@ -207,12 +211,12 @@ impl<K: Key> Engine<K> {
     }
 
     pub(super) fn release_identity(&mut self, id: IdentityId, changes: &mut Changes<K>) {
-        let Some((_, users)) = self.identities.get_mut(&id) else { return };
+        let Some(SharedIdentity { users, .. }) = self.identities.get_mut(&id) else { return };
         *users -= 1;
         if *users > 0 {
             return;
         }
-        let Some((identity, _)) = self.identities.remove(&id) else { return };
+        let Some(SharedIdentity { identity, .. }) = self.identities.remove(&id) else { return };
         changes.identities.insert(id);
         self.release_peer_set(identity.otherwise, changes);
         for class in identity.classes {

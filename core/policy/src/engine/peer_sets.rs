@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use tartan_model::{Cidr, Family};
+
 use super::{Changes, Engine, Key, PeerSetId, labels};
 use crate::address_sets::{AddressSetId, PeerDefinitions};
 use crate::definition::PeerSetDefinition;
@@ -52,16 +54,39 @@ impl<K: Key> Engine<K> {
     /// network set.
     fn refresh_peer_set(&mut self, id: PeerSetId, changes: &mut Changes<K>) {
         let Some(mut set) = self.peer_sets.remove(&id) else { return };
-        if set.refresh_scopes(&self.sets) {
-            let non_pod = self.acquire_non_pod_verdicts(&set, changes);
-            let before = std::mem::replace(&mut set.non_pod, non_pod);
-            self.release_address_sets(&before, changes);
-            if before != set.non_pod {
-                changes.peer_sets.insert(id);
-                self.mark_entries_changed(id, self.entry_candidates(&set), changes);
-            }
+        if set.refresh_scopes(&self.sets) && self.recompute_defaults(&mut set, changes) {
+            changes.peer_sets.insert(id);
+            self.mark_entries_changed(id, self.entry_candidates(&set), changes);
         }
         self.peer_sets.insert(id, set);
+    }
+
+    /// Sets the ranges from which pods get their addresses. They never affect a verdict, but save entries: in the
+    /// policies of remote pods, the verdict for the first address of a family's first range is the default.
+    pub(crate) fn set_pod_ranges(&mut self, ranges: &[Cidr]) -> Changes<K> {
+        let first_of = |family| ranges.iter().find(|range| range.family() == family).map(Cidr::first);
+        let typical: Vec<IpAddr> = Family::ALL.into_iter().filter_map(first_of).collect();
+        let mut changes = Changes::none();
+        if std::mem::replace(&mut self.typical_addresses, typical) == self.typical_addresses {
+            return changes;
+        }
+        for id in self.cidr_peer_sets.clone() {
+            let Some(mut set) = self.peer_sets.remove(&id) else { continue };
+            if self.recompute_defaults(&mut set, &mut changes) {
+                changes.peer_sets.insert(id);
+                self.mark_entries_changed(id, self.local.clone(), &mut changes);
+            }
+            self.peer_sets.insert(id, set);
+        }
+        changes
+    }
+
+    /// Recomputes a peer set's verdicts for addresses without an entry. Returns true if they changed.
+    fn recompute_defaults(&mut self, set: &mut CompiledPeerSet, changes: &mut Changes<K>) -> bool {
+        let non_pod = self.acquire_non_pod_verdicts(set, changes);
+        let before = std::mem::replace(&mut set.non_pod, non_pod);
+        self.release_address_sets(&before, changes);
+        before != set.non_pod
     }
 
     /// Computes a peer set's verdicts for non-pod addresses, and takes references to the address sets that they need.
@@ -71,6 +96,9 @@ impl<K: Key> Engine<K> {
         changes: &mut Changes<K>,
     ) -> NonPodVerdicts {
         let tiers = match set.plan() {
+            VerdictPlan::Ranges(by_cidr) if set.definition.is_remote_ingress() => {
+                return by_cidr.uniform_like(&self.typical_addresses);
+            }
             VerdictPlan::Ranges(non_pod) => return non_pod,
             VerdictPlan::Tiers(tiers) => tiers,
         };
@@ -100,13 +128,30 @@ impl<K: Key> Engine<K> {
 
     /// Returns the pods that may need their own entry in the peer set.
     pub(super) fn entry_candidates(&self, peer_set: &CompiledPeerSet) -> BTreeSet<Slot> {
-        let mut slots: BTreeSet<Slot> = peer_set.selectors().flat_map(|id| self.index.matched(id)).collect();
+        let mut slots: BTreeSet<Slot> = BTreeSet::new();
+        for selector in peer_set.selectors() {
+            // A selector may match every pod of the cluster, so search the local pods if only they count.
+            let is_matched = |slot: &&Slot| self.index.matched_by(**slot).any(|id| id == selector);
+            if peer_set.definition.local_peers_only
+                && self.index.matched(selector).nth(self.local.len()).is_some()
+            {
+                slots.extend(self.local.iter().filter(is_matched));
+            } else {
+                slots.extend(self.index.matched(selector));
+            }
+        }
         if peer_set.matches_by_named_port() {
             let named = self.endpoints.iter().filter(|(_, entry)| !entry.endpoint.ports.is_empty());
             slots.extend(named.map(|(slot, _)| slot));
         }
         if peer_set.definition.local_peers_only && peer_set.uses_sets() {
             slots.extend(&self.local);
+        } else if peer_set.has_cidr_entries() {
+            let needs_entry = |slot: &&Slot| {
+                let addresses = self.endpoints.get(**slot).into_iter().flat_map(|it| &it.endpoint.addresses);
+                addresses.copied().any(|address| peer_set.needs_cidr_entry(address))
+            };
+            slots.extend(self.local.iter().filter(needs_entry));
         }
         slots.retain(|slot| {
             self.endpoints.get(*slot).is_some_and(|entry| peer_set.can_have_entry(&entry.endpoint))
@@ -119,7 +164,8 @@ impl<K: Key> Engine<K> {
         definition: PeerSetDefinition,
         changes: &mut Changes<K>,
     ) -> PeerSetId {
-        let id = stable_id::assign(&definition, |id| Some(self.peer_sets.get(&id)?.definition == definition));
+        let is_same = |id| Some(self.peer_sets.get(&id)?.definition == definition);
+        let id = stable_id::assign(&definition, definition.id_width(), is_same);
         if let Some(peer_set) = self.peer_sets.get_mut(&id) {
             peer_set.users += 1;
             return id;
@@ -134,10 +180,13 @@ impl<K: Key> Engine<K> {
             },
             |selector| sets.acquire(namespaces, selector),
         );
-        add_selector_user(&mut self.peer_sets_by_selector, peer_set.selectors(), id);
+        add_selector_user(self.selector_index_of(&peer_set), peer_set.selectors(), id);
         add_selector_user(&mut self.peer_sets_by_set_selector, peer_set.set_selectors(), id);
         if peer_set.matches_by_named_port() {
             self.named_port_peer_sets.insert(id);
+        }
+        if peer_set.has_cidr_entries() {
+            self.cidr_peer_sets.insert(id);
         }
         peer_set.refresh_scopes(&self.sets);
         peer_set.non_pod = self.acquire_non_pod_verdicts(&peer_set, changes);
@@ -159,7 +208,8 @@ impl<K: Key> Engine<K> {
         self.mark_entries_changed(id, slots, changes);
         self.release_address_sets(&peer_set.non_pod, changes);
         self.named_port_peer_sets.remove(&id);
-        remove_selector_user(&mut self.peer_sets_by_selector, peer_set.selectors(), id);
+        self.cidr_peer_sets.remove(&id);
+        remove_selector_user(self.selector_index_of(&peer_set), peer_set.selectors(), id);
         remove_selector_user(&mut self.peer_sets_by_set_selector, peer_set.set_selectors(), id);
         for selector in peer_set.selectors() {
             self.index.release(selector);
@@ -168,6 +218,24 @@ impl<K: Key> Engine<K> {
             self.sets.release(selector);
         }
         changes.peer_sets.insert(id);
+    }
+
+    fn selector_index_of(&mut self, peer_set: &CompiledPeerSet) -> &mut Slab<BTreeSet<PeerSetId>> {
+        match peer_set.definition.local_peers_only {
+            true => &mut self.local_peer_sets_by_selector,
+            false => &mut self.peer_sets_by_selector,
+        }
+    }
+
+    /// Returns the peer sets that use a selector, without those that only local pods affect unless `slot` is one.
+    pub(super) fn peer_sets_using(
+        &self,
+        selector: SelectorId,
+        slot: Slot,
+    ) -> impl Iterator<Item = &PeerSetId> {
+        let of_local_pods =
+            self.local_peer_sets_by_selector.get(selector).filter(|_| self.local.contains(&slot));
+        self.peer_sets_by_selector.get(selector).into_iter().chain(of_local_pods).flatten()
     }
 
     fn mark_entries_changed(&self, id: PeerSetId, slots: BTreeSet<Slot>, changes: &mut Changes<K>) {

@@ -65,7 +65,7 @@ impl<K: Key> Engine<K> {
 
     /// Returns the identity with this ID, if it is in use.
     pub fn identity(&self, id: IdentityId) -> Option<&Identity> {
-        self.identities.get(&id).map(|(identity, _)| identity)
+        self.identities.get(&id).map(|shared| &shared.identity)
     }
 
     /// Returns a peer set's default verdicts, which apply to addresses without an entry of their own.
@@ -75,6 +75,7 @@ impl<K: Key> Engine<K> {
             direction: set.definition.direction,
             by_packet: set.definition.by_packet,
             is_logged: set.definition.is_logged(),
+            is_remote_ingress: set.definition.is_remote_ingress(),
             ranges: &set.non_pod.ranges,
             otherwise: set.non_pod.otherwise,
             tiers: &set.non_pod.tiers,

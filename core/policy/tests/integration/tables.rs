@@ -313,7 +313,8 @@ pub(crate) fn apply_update(
         }
         ItemKind::Pools => {
             let nodes: Vec<IpAddr> = cluster.nodes.values().flatten().copied().collect();
-            book.set_pools(if is_present { &cluster.pools } else { &[] }, &nodes)
+            let pools: &[_] = if is_present { &cluster.pools } else { &[] };
+            return vec![book.set_pod_ranges(pools), book.set_pools(pools, &nodes), book.settle()];
         }
     };
     vec![direct, book.settle()]

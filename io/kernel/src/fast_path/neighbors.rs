@@ -1,4 +1,4 @@
-//! Recognizes the neighbor notifications that cannot affect a cached flow.
+//! Remembers the MAC address of each neighbor, because a notification has only the new one.
 //!
 //! The kernel reports each neighbor in use about twice a minute, as its entry becomes stale and is confirmed again.
 
@@ -7,50 +7,48 @@ use std::net::IpAddr;
 
 use netlink_packet_route::RouteNetlinkMessage::{DelNeighbour, NewNeighbour};
 use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourFlags};
+use tartan_bpf::Subject;
+use tartan_model::Mac;
 
+use crate::read::to_mac;
 use crate::rtnl::Message;
 
-/// The last reported link-layer address of each ARP and NDP entry, by link index and IP address.
+/// The MAC address of each resolved ARP and NDP entry, by link index and IP address.
 ///
-/// The address is `None` while an entry is unresolved or has failed, because the kernel includes it only in valid
-/// states (`neigh_fill_info`). The kernel reports every deletion, so this map is no larger than its own table.
+/// The kernel includes the address only in valid states (`neigh_fill_info`). It reports every deletion, so this map is
+/// no larger than its own table.
 #[derive(Debug, Default)]
-pub(crate) struct Neighbors(BTreeMap<(u32, IpAddr), Option<Vec<u8>>>);
+pub(crate) struct Neighbors {
+    macs: BTreeMap<(u32, IpAddr), Mac>,
+    /// True from a dump of all neighbors until notifications are lost.
+    pub(crate) is_complete: bool,
+}
 
 impl Neighbors {
-    /// Returns true if a netlink notification only confirms the MAC address that was last seen for an ARP or NDP entry.
-    /// Remembers the address for the next call.
-    pub(crate) fn is_refresh(&mut self, message: &Message<'_>) -> bool {
-        let is_neighbor = matches!(message.kind, libc::RTM_NEWNEIGH | libc::RTM_DELNEIGH);
-        // FDB entries have the same message types, but the family AF_BRIDGE.
-        if !is_neighbor || !matches!(i32::from(message.byte(0)), libc::AF_INET | libc::AF_INET6) {
-            return false;
-        }
+    /// Records a notification or a dumped entry. Returns the previous MAC address if it no longer applies, and `None`
+    /// if the effect is unknown.
+    pub(crate) fn update(&mut self, message: &Message<'_>) -> Option<Vec<Subject>> {
         let Ok(NewNeighbour(entry) | DelNeighbour(entry)) = message.parse() else {
-            self.clear();
-            return false;
+            *self = Neighbors::default();
+            return None;
         };
         let (mut address, mut mac) = (None, None);
         for attribute in entry.attributes {
             match attribute {
                 NeighbourAttribute::Destination(NeighbourAddress::Inet(v4)) => address = Some(v4.into()),
                 NeighbourAttribute::Destination(NeighbourAddress::Inet6(v6)) => address = Some(v6.into()),
-                NeighbourAttribute::LinkLayerAddress(bytes) => mac = Some(bytes),
+                NeighbourAttribute::LinkLayerAddress(bytes) => mac = to_mac(&bytes),
                 _ => {}
             }
         }
-        let Some(address) = address.filter(|_| !entry.header.flags.contains(NeighbourFlags::Proxy)) else {
-            return false;
+        let address = address.filter(|_| !entry.header.flags.contains(NeighbourFlags::Proxy))?;
+        let (key, new) =
+            ((entry.header.ifindex, address), mac.filter(|_| message.kind != libc::RTM_DELNEIGH));
+        let old = match new {
+            Some(mac) => self.macs.insert(key, mac),
+            None => self.macs.remove(&key),
         };
-        let key = (entry.header.ifindex, address);
-        if message.kind == libc::RTM_DELNEIGH {
-            return self.0.remove(&key) == Some(None);
-        }
-        self.0.insert(key, mac.clone()) == Some(mac)
-    }
-
-    /// Forgets all neighbors. Call this if notifications were lost.
-    pub(crate) fn clear(&mut self) {
-        self.0.clear();
+        (old.is_some() || self.is_complete)
+            .then(|| Vec::from_iter(old.filter(|_| old != new).map(Subject::Mac)))
     }
 }

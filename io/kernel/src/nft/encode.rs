@@ -133,15 +133,21 @@ pub(super) fn encode_set(table: TableId, set: &Set) -> Attributes {
     all = match (set.key, set.data) {
         (_, Data::Counter) => all.bytes(NFTA_SET_TIMEOUT, &COUNTER_TIMEOUT_MS.to_be_bytes()),
         ([KeyType::Port, KeyType::Vni], _) => all.bytes(NFTA_SET_USERDATA, &PORT_AND_VNI_USERDATA),
-        // `nft` needs to know that these keys are in host byte order.
-        ([KeyType::IfName | KeyType::Mark], _) => all.bytes(
-            NFTA_SET_USERDATA,
-            &[&[NFTNL_UDATA_SET_KEYBYTEORDER, 4][..], &BYTEORDER_HOST_ENDIAN.to_ne_bytes()].concat(),
-        ),
-        _ => all,
+        _ => match byte_orders(set) {
+            orders if orders.is_empty() => all,
+            orders => all.bytes(NFTA_SET_USERDATA, &orders),
+        },
     };
     // The kernel requires an ID. Rules refer to sets by name, so every set can use the same one.
     all.number(NFTA_SET_ID, 1)
+}
+
+/// Returns the user data that tells `nft` whether a set's keys and values are in host byte order.
+fn byte_orders(set: &Set) -> Vec<u8> {
+    let key = matches!(set.key, [KeyType::IfName | KeyType::Mark]).then_some(NFTNL_UDATA_SET_KEYBYTEORDER);
+    let data = matches!(set.data, Data::Values([KeyType::Mark])).then_some(NFTNL_UDATA_SET_DATABYTEORDER);
+    let host_order = |kind| [kind, 4].into_iter().chain(BYTEORDER_HOST_ENDIAN.to_ne_bytes());
+    key.into_iter().chain(data).flat_map(host_order).collect()
 }
 
 /// Returns the `nft` data type and the length in bytes of a key or value. In a concatenation, each field is padded to
@@ -282,7 +288,9 @@ fn expressions(statement: &Statement) -> Vec<Attributes> {
             vec![set_priority()],
         ]
         .concat(),
-        Statement::ClearPriority => vec![immediate(NFT_REG32_00, &[0; 4]), set_priority()],
+        Statement::SetPriorityTo(value) => {
+            vec![immediate(NFT_REG32_00, &value.to_ne_bytes()), set_priority()]
+        }
         Statement::Mark(bits) => {
             vec![packet_mark(NFTA_META_DREG), bitwise(!*bits, *bits), packet_mark(NFTA_META_SREG)]
         }
@@ -377,11 +385,16 @@ fn limit(per_second: u32) -> Attributes {
 
 /// Replaces the first register with `(register & mask) ^ xor`. Marks and conntrack states are in host byte order.
 fn bitwise(mask: u32, xor: u32) -> Attributes {
-    let value = |number: u32| Attributes::default().bytes(NFTA_DATA_VALUE, &number.to_ne_bytes());
+    bitwise_at(0, mask.to_ne_bytes(), xor.to_ne_bytes())
+}
+
+/// Replaces the first `N` bytes of the register `NFT_REG32_00 + register` with `(bytes & mask) ^ xor`.
+fn bitwise_at<const N: usize>(register: u32, mask: [u8; N], xor: [u8; N]) -> Attributes {
+    let value = |bytes: [u8; N]| Attributes::default().bytes(NFTA_DATA_VALUE, &bytes);
     let data = Attributes::default()
-        .number(NFTA_BITWISE_SREG, NFT_REG32_00)
-        .number(NFTA_BITWISE_DREG, NFT_REG32_00)
-        .number(NFTA_BITWISE_LEN, 4);
+        .number(NFTA_BITWISE_SREG, NFT_REG32_00 + register)
+        .number(NFTA_BITWISE_DREG, NFT_REG32_00 + register)
+        .number(NFTA_BITWISE_LEN, N as u32);
     expression("bitwise", data.nested(NFTA_BITWISE_MASK, value(mask)).nested(NFTA_BITWISE_XOR, value(xor)))
 }
 
@@ -426,9 +439,15 @@ fn lookup_fields(
     let mut all = Vec::new();
     for field in fields {
         all.push(load(*field, register));
-        if let Field::CtMark(mask) = field {
-            all.push(bitwise(*mask, 0));
-        }
+        all.extend(match *field {
+            Field::CtMark(mask) => Some(bitwise_at(register, mask.to_ne_bytes(), [0; 4])),
+            // `nft` cannot print an immediate value in a key, so the constant overwrites a copy of the mark.
+            Field::Constant(value) => Some(bitwise_at(register, [0; 4], value.to_ne_bytes())),
+            Field::CtSourcePortBits(_, mask) | Field::CtDestinationPortBits(_, mask) if mask != u16::MAX => {
+                Some(bitwise_at(register, mask.to_be_bytes(), [0; 2]))
+            }
+            _ => None,
+        });
         register += source_of(*field).length().div_ceil(4);
     }
     let lookup = Attributes::default().text(NFTA_LOOKUP_SET, set).number(NFTA_LOOKUP_SREG, NFT_REG32_00);
@@ -578,8 +597,10 @@ fn source_of(field: Field) -> FieldSource {
         Field::CtSource(of, Family::Ipv6) => ct(NFT_CT_SRC_IP6, Some(of), 16),
         Field::CtDestination(of, Family::Ipv4) => ct(NFT_CT_DST_IP, Some(of), 4),
         Field::CtDestination(of, Family::Ipv6) => ct(NFT_CT_DST_IP6, Some(of), 16),
-        Field::CtSourcePort(of) => ct(NFT_CT_PROTO_SRC, Some(of), 2),
-        Field::CtDestinationPort(of) => ct(NFT_CT_PROTO_DST, Some(of), 2),
+        Field::CtSourcePort(of) | Field::CtSourcePortBits(of, _) => ct(NFT_CT_PROTO_SRC, Some(of), 2),
+        Field::CtDestinationPort(of) | Field::CtDestinationPortBits(of, _) => {
+            ct(NFT_CT_PROTO_DST, Some(of), 2)
+        }
         Field::Ipv6HopLimit => payload(NFT_PAYLOAD_NETWORK_HEADER, 7, 1),
         Field::Ipv6DestinationHead => payload(NFT_PAYLOAD_NETWORK_HEADER, 24, 2),
         Field::Iifname => FieldSource::Meta { key: NFT_META_IIFNAME, length: 16 },
@@ -587,6 +608,7 @@ fn source_of(field: Field) -> FieldSource {
         Field::Iif => FieldSource::Meta { key: NFT_META_IIF, length: 4 },
         Field::Iifkind => FieldSource::Meta { key: NFT_META_IIFKIND, length: 16 },
         Field::Oifkind => FieldSource::Meta { key: NFT_META_OIFKIND, length: 16 },
+        Field::Constant(_) => FieldSource::Meta { key: NFT_META_MARK, length: 4 },
         Field::Priority => FieldSource::Meta { key: NFT_META_PRIORITY, length: 4 },
         Field::NextHop(Family::Ipv4) => FieldSource::Route { key: NFT_RT_NEXTHOP4, length: 4 },
         Field::NextHop(Family::Ipv6) => FieldSource::Route { key: NFT_RT_NEXTHOP6, length: 16 },

@@ -76,7 +76,7 @@ pub fn dropping_input_chains() -> Result<Vec<String>, KernelError> {
                 let is_match = hook(body) == Some(NF_INET_LOCAL_IN)
                     && drops(body)
                     && !TableId::is_in_ruleset(&table)
-                    && table != policy::TABLE;
+                    && ![policy::TABLE, policy::TEMPORARY_TABLE].contains(&table.as_str());
                 is_match.then(|| format!("{family} {table} {name}"))
             })?;
         all.extend(found);
@@ -107,7 +107,8 @@ pub(crate) fn flowtables(nft: &mut Nftables) -> Result<Vec<String>, KernelError>
 }
 
 pub(super) fn is_own_table(name: &str) -> bool {
-    TableId::is_in_ruleset(name) || [policy::TABLE, name_server::TABLE].contains(&name)
+    TableId::is_in_ruleset(name)
+        || [policy::TABLE, policy::TEMPORARY_TABLE, name_server::TABLE].contains(&name)
 }
 
 fn hook(body: &[u8]) -> Option<u32> {

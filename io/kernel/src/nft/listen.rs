@@ -40,8 +40,9 @@ pub(crate) struct Changes {
     pub(crate) foreign: bool,
     /// Anything in the tables of other programs may have changed, including set elements.
     pub(crate) foreign_contents: bool,
-    /// A notification arrived or was lost.
-    pub(crate) any: bool,
+    /// The whole flow cache is outdated. Tartan's own changes of policies and set elements do not count, because they
+    /// invalidate their flows when they are applied.
+    pub(crate) concerns_any_flow: bool,
 }
 
 impl Listener {
@@ -65,7 +66,7 @@ impl Listener {
                 Err(error) if error.raw_os_error() == Some(libc::EAGAIN) => return changes,
                 Err(error) => {
                     (changes.stale, changes.policy_stale, changes.foreign) = (true, true, true);
-                    (changes.foreign_contents, changes.any) = (true, true);
+                    (changes.foreign_contents, changes.concerns_any_flow) = (true, true);
                     // After an overrun, keep reading. Any other error would repeat forever, so return.
                     if !matches!(error.raw_os_error(), Some(libc::ENOBUFS | libc::EMSGSIZE)) {
                         return changes;
@@ -88,7 +89,10 @@ fn handle_message(
     (ruleset_port, policy_port): (u32, u32),
     changes: &mut Changes,
 ) {
-    changes.any = true;
+    let is_element =
+        matches!(socket::kind_of(message), Some(NFT_MSG_NEWSETELEM | NFT_MSG_DELSETELEM | NFT_MSG_NEWGEN));
+    changes.concerns_any_flow |=
+        !(message.port() == policy_port || is_element && message.port() == ruleset_port);
     changes.foreign |= is_foreign(message);
     changes.foreign_contents |= socket::kind_of(message) != Some(NFT_MSG_NEWGEN)
         && !socket::body(message).and_then(table_of).is_some_and(foreign::is_own_table);
@@ -96,7 +100,7 @@ fn handle_message(
     let (Some((kind, family)), Some(body)) = (socket::kind_and_family(message), socket::body(message)) else {
         return;
     };
-    if kind != NFT_MSG_NEWGEN && family == TableFamily::Inet && policy::is_ours(body) {
+    if kind != NFT_MSG_NEWGEN && family == TableFamily::Inet && policy::is_policy_table(body) {
         changes.policy_stale |= message.port() != policy_port;
     }
     if kind == NFT_MSG_NEWGEN || !is_in_ruleset(body) {
@@ -127,7 +131,8 @@ fn is_foreign(message: &rtnl::Message<'_>) -> bool {
             | NFT_MSG_NEWFLOWTABLE
             | NFT_MSG_DELFLOWTABLE
     );
-    is_relevant && !socket::body(message).is_some_and(|body| is_in_ruleset(body) || policy::is_ours(body))
+    is_relevant
+        && !socket::body(message).is_some_and(|body| is_in_ruleset(body) || policy::is_policy_table(body))
 }
 
 fn is_in_ruleset(body: &[u8]) -> bool {

@@ -9,13 +9,16 @@
 
 mod compare;
 mod elements;
+mod phase;
 mod read;
+mod remote;
+mod replace;
 mod write;
 
 use std::collections::BTreeSet;
 
 use tartan_dataplane::nftables::TableId;
-use tartan_dataplane::policy::{Direction, Epoch, PolicyRow, PolicyTable, TABLE};
+use tartan_dataplane::policy::{Direction, Epoch, PolicyRow, PolicyTable, TABLE, TEMPORARY_TABLE};
 use tartan_dataplane::{Connection, Notice, Step, StepError};
 
 use super::socket;
@@ -23,11 +26,15 @@ use super::writer::{
     Origin, Rejections, TableWriter, Transaction, WriteMode, is_table_conflict, read_error, table_error,
 };
 use crate::conntrack::{Conntrack, MarkFilter};
-use crate::{KernelError, Refused, TcpConnection};
+use crate::fast_path::Affected;
+use crate::{KernelError, Refused, TcpConnection, sys};
+use phase::Phase;
 use read::TableContents;
-use write::RowChange;
+use replace::Replacement;
+use write::{NewTable, RowChange};
 
 const ID: TableId = TableId::inet(TABLE);
+const TEMPORARY: TableId = TableId::inet(TEMPORARY_TABLE);
 /// Maximum number of attempts at a transaction. Each retry uses a different [`WriteMode`], or skips failed removals.
 const MAX_ATTEMPTS: usize = 8;
 
@@ -51,6 +58,7 @@ struct TableState {
     epoch: Option<Epoch>,
     /// True if the table has missing, modified or unknown objects.
     is_damaged: bool,
+    exists: bool,
 }
 
 /// The result of applying steps to the policy table.
@@ -61,6 +69,8 @@ pub(crate) struct Outcome {
     pub(crate) notices: Vec<Notice>,
     /// True if the table may differ from what the steps requested, so it must be read again.
     pub(crate) is_stale: bool,
+    /// The cached flows whose verdict may have changed.
+    pub(crate) affected: Affected,
 }
 
 impl Policy {
@@ -132,43 +142,75 @@ impl Policy {
         Ok(self.state.get_or_insert_default())
     }
 
-    /// Applies all steps atomically. A new epoch, which re-evaluates established connections, takes effect only once
-    /// all other changes have.
+    /// Applies the steps in up to three [`Phase`]s, of which only one changes verdicts. If a phase fails, the later ones
+    /// fail with it.
     pub(crate) fn apply(&mut self, steps: &[&Step]) -> Outcome {
+        let changes: Vec<RowChange<'_>> = steps.iter().filter_map(|step| RowChange::of(step)).collect();
+        let is_in_place = !changes.iter().any(RowChange::removes_table)
+            && self.state().is_ok_and(|state| state.exists && !state.is_damaged);
+        let phases = if is_in_place { Phase::of_each(&changes) } else { vec![Phase::Switch; changes.len()] };
+        let mut all = Outcome { results: vec![Ok(()); steps.len()], ..Outcome::default() };
+        for phase in phases.iter().collect::<BTreeSet<&Phase>>() {
+            let own = steps.iter().zip(&phases).filter(|(_, it)| *it == phase);
+            let own: Vec<&Step> = own.map(|(step, _)| *step).collect();
+            let outcome = match all.results.iter().find(|result| result.is_err()) {
+                Some(error) => Outcome { results: vec![error.clone(); own.len()], ..Outcome::default() },
+                None if *phase == Phase::Retire => {
+                    sys::wait_rcu_grace_period();
+                    self.commit(&own)
+                }
+                None => self.commit(&own),
+            };
+            let slots = all.results.iter_mut().zip(&phases).filter(|(_, it)| *it == phase);
+            slots.zip(outcome.results).for_each(|((slot, _), result)| *slot = result);
+            all.notices.extend(outcome.notices);
+            all.is_stale |= outcome.is_stale;
+        }
+        let switched = changes.iter().zip(phases).filter(|(_, phase)| *phase == Phase::Switch);
+        switched.for_each(|(change, _)| all.affected.add(change.subjects().filter(|_| !all.is_stale)));
+        all
+    }
+
+    /// Applies either all steps or none.
+    fn commit(&mut self, steps: &[&Step]) -> Outcome {
         let changes: Vec<RowChange<'_>> = steps.iter().filter_map(|step| RowChange::of(step)).collect();
         let result =
             if changes.iter().any(RowChange::removes_table) { self.remove() } else { self.change(&changes) };
         match result {
             Ok(is_stale) => {
-                let told = changes.iter().map(RowChange::notice).collect();
-                Outcome { results: vec![Ok(()); steps.len()], notices: told, is_stale }
+                let notices = changes.iter().map(RowChange::notice).collect();
+                Outcome { results: vec![Ok(()); steps.len()], notices, is_stale, ..Outcome::default() }
             }
             Err(refused) => {
-                let answers = (0..steps.len()).map(|step| Err(step_error(step, steps, &refused))).collect();
-                Outcome { results: answers, notices: Vec::new(), is_stale: true }
+                let results = (0..steps.len()).map(|step| Err(step_error(step, steps, &refused))).collect();
+                Outcome { results, is_stale: true, ..Outcome::default() }
             }
         }
     }
 
     fn remove(&mut self) -> Result<bool, Rejections> {
-        let mut txn = Transaction::default();
-        txn.at(Origin::Table).delete_table(ID.family, ID.name);
         (self.state, self.has_written, self.has_cleared_marks) = (None, false, false);
-        match self.writer.commit(txn) {
-            Err(refused) if !refused.iter().all(|(_, refused)| refused.errno == libc::ENOENT) => Err(refused),
-            _ => Ok(false),
+        for table in [ID, TEMPORARY] {
+            let mut txn = Transaction::default();
+            txn.at(Origin::Table).delete_table(table.family, table.name);
+            match self.writer.commit(txn) {
+                Err(refused) if !refused.iter().all(|(_, refused)| refused.errno == libc::ENOENT) => {
+                    return Err(refused);
+                }
+                _ => {}
+            }
         }
+        Ok(false)
     }
 
     /// Applies the changes. If they modify interval sets and also advance the epoch, the epoch goes into a second
     /// transaction. The kernel activates interval sets after the rest of a transaction, so a packet could otherwise be
     /// evaluated against the old ranges and marked with the new epoch, and its connection would never be re-evaluated.
     ///
-    /// Recreating a damaged table modifies all its interval sets. Allowed connections keep their marks during the first
-    /// transaction, so that they are not evaluated against sets that are still empty.
+    /// A damaged table is also replaced with its old epoch, which the old and the new table must share.
     fn change(&mut self, changes: &[RowChange<'_>]) -> Result<bool, Rejections> {
         let Some(table) = changes.iter().find_map(RowChange::table) else { return self.transact(changes) };
-        let TableState { epoch: current, is_damaged } =
+        let TableState { epoch: current, is_damaged, .. } =
             *self.state().map_err(|error| read_failure(&error))?;
         let has_two_steps = current != Some(table.epoch)
             && (is_damaged || changes.iter().any(RowChange::modifies_interval_set));
@@ -200,25 +242,43 @@ impl Policy {
     /// rows. If the kernel does not support table ownership, falls back to an ordinary table. Returns true if more may
     /// have changed than was requested.
     fn transact(&mut self, changes: &[RowChange<'_>]) -> Result<bool, Rejections> {
-        let TableState { epoch, is_damaged } = *self.state().map_err(|error| read_failure(&error))?;
+        let TableState { epoch, is_damaged, exists } = *self.state().map_err(|error| read_failure(&error))?;
         let table = changes.iter().find_map(RowChange::table);
         if table.is_some() && !self.has_written && epoch.is_some() {
             self.writer.adopt([(ID.family, ID.name)]);
         }
-        let mut mode = WriteMode { recreate: table.is_some() && is_damaged, ..self.writer.mode() };
+        let mut must_recreate = table.is_some() && (is_damaged || !exists);
+        let mut mode = self.writer.mode();
         let mut skipped = BTreeSet::new();
         let mut last = Vec::new();
+        // The rows are read only once, because a failed replacement may have emptied the table.
+        let mut contents = None;
         for _ in 0..MAX_ATTEMPTS {
-            let refused = match self.attempt(changes, mode, &skipped) {
+            mode.recreate |= must_recreate;
+            if let Some(table) = table.filter(|_| mode.recreate && contents.is_none()) {
+                contents = Some(self.new_table(table, changes)?);
+            }
+            let outcome = match contents.as_ref().filter(|_| mode.recreate) {
+                Some(contents) => {
+                    let mut replacement =
+                        Replacement { writer: &mut self.writer, contents, mode, has_begun: false };
+                    let outcome = replacement.run();
+                    (self.state, must_recreate) = (None, must_recreate || replacement.has_begun);
+                    outcome
+                }
+                None => self.writer.commit(write::in_place(changes, mode, &skipped)),
+            };
+            let refused = match outcome {
                 Ok(()) => {
                     self.record_commit(changes, mode);
-                    if mode.recreate {
-                        // Connections may have been allowed while the new table's interval sets were still empty.
+                    let has_replaced = mode.recreate && exists;
+                    if has_replaced {
+                        // The previous table may have allowed connections that the policies deny.
                         self.connections
                             .clear_marks(MarkFilter::All)
                             .map_err(|error| read_failure(&error))?;
                     }
-                    return Ok(mode.recreate || !skipped.is_empty());
+                    return Ok(has_replaced || !skipped.is_empty());
                 }
                 Err(refused) => refused,
             };
@@ -269,17 +329,18 @@ impl Policy {
         (skipped.len() > before).then_some(mode)
     }
 
-    fn attempt(
+    /// Returns the rows that the table would have after the changes.
+    fn new_table<'a>(
         &mut self,
+        table: &'a PolicyTable,
         changes: &[RowChange<'_>],
-        mode: WriteMode,
-        skipped: &BTreeSet<usize>,
-    ) -> Result<(), Rejections> {
-        let txn = match mode.recreate {
-            true => write::recreate(changes, mode, self.read_table().map_err(|error| read_failure(&error))?),
-            false => write::in_place(changes, mode, skipped),
-        };
-        self.writer.commit(txn)
+    ) -> Result<NewTable<'a>, Rejections> {
+        let found = self.read_table().map_err(|error| read_failure(&error))?.unwrap_or_default();
+        // A copy must not be put next to the table of another running agent.
+        if found.owner.is_some_and(|owner| owner != self.writer.nft.port_id()) {
+            return Err(vec![(Origin::Table, Refused::from_errno(libc::EPERM))]);
+        }
+        Ok(NewTable::new(table, changes, found.rows))
     }
 
     /// Updates the cached state after a successful commit.
@@ -287,7 +348,7 @@ impl Policy {
         self.writer.record_success(mode);
         let state = self.state.get_or_insert_default();
         if let Some(table) = changes.iter().find_map(RowChange::table) {
-            *state = TableState { epoch: Some(table.epoch), is_damaged: false };
+            *state = TableState { epoch: Some(table.epoch), is_damaged: false, exists: true };
             self.has_written = true;
         }
     }
@@ -313,7 +374,7 @@ impl Policy {
 
 impl TableState {
     fn of(found: &TableContents) -> TableState {
-        TableState { epoch: found.epoch, is_damaged: found.is_damaged }
+        TableState { epoch: found.epoch, is_damaged: found.is_damaged, exists: true }
     }
 }
 
@@ -323,8 +384,13 @@ fn previous_epoch(epoch: Epoch) -> Epoch {
 }
 
 /// Returns true if a message refers to the policy table.
-pub(super) fn is_ours(body: &[u8]) -> bool {
+fn is_ours(body: &[u8]) -> bool {
     socket::table_of(body) == Some(TABLE)
+}
+
+/// Returns true if a message refers to the policy table or to its temporary copy.
+pub(super) fn is_policy_table(body: &[u8]) -> bool {
+    matches!(socket::table_of(body), Some(TABLE | TEMPORARY_TABLE))
 }
 
 fn read_failure(error: &KernelError) -> Rejections {

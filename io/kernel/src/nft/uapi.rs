@@ -439,4 +439,5 @@ pub(crate) const BYTEORDER_HOST_ENDIAN: u32 = 1;
 
 // Types of user data (libnftnl/udata.h)
 pub(crate) const NFTNL_UDATA_SET_KEYBYTEORDER: u8 = 0;
+pub(crate) const NFTNL_UDATA_SET_DATABYTEORDER: u8 = 1;
 pub(crate) const NFTNL_UDATA_RULE_COMMENT: u8 = 0;

@@ -7,6 +7,7 @@
     reason = "a test that cannot go on stops"
 )]
 
+mod churn;
 mod conntrack;
 mod debian;
 mod differential;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use etherparse::PacketBuilder;
 use socket2::Type;
-use tartan_model::Family;
+use tartan_model::{Family, Mac};
 
 use crate::host::Host;
 use crate::packets::tos_and_ttl;
@@ -235,25 +235,30 @@ fn a_pods_link_with_other_classifiers_is_not_cached() {
 }
 
 #[test]
-fn a_neighbor_invalidates_the_cache_only_if_its_mac_address_changes() {
+fn a_neighbor_invalidates_flows_only_if_they_use_its_old_mac_address() {
     const ROUNDS: u64 = 20;
-    let bed = Testbed::new(CALICO);
-    for (family, neighbor) in [(Family::Ipv4, "192.0.2.7"), (Family::Ipv6, "2001:db8::7")] {
-        let pair = Pair::open(&bed.a, &bed.c, family, Type::DGRAM);
+    // With VXLAN, the neighbor is the destination of the outer header.
+    for options in [CALICO, CANAL] {
+        let bed = Testbed::new(options);
+        let pair = Pair::open(&bed.a, &bed.c, Family::Ipv4, Type::DGRAM);
         bed.assert_cached(&pair, &[&bed.n1]);
-        let hits_with = |entries: [&str; 2]| {
-            let before = bed.hits(&bed.n1);
-            for entry in entries.iter().cycle().take(ROUNDS as usize) {
-                bed.n1.run(&format!("ip neigh replace {neighbor} dev eth0 lladdr {entry}"));
-                // The agent handles the notification before it answers.
-                bed.hits(&bed.n1);
-                pair.exchange(1, 100);
-            }
-            bed.hits(&bed.n1) - before
+        let set = |neighbor: &str, entry: &str| {
+            bed.n1.run(&format!("ip neigh replace {neighbor} dev eth0 lladdr {entry}"));
+            // The agent handles the notification before it answers.
+            bed.hits(&bed.n1)
         };
-        let refreshed = hits_with(["02:00:00:00:00:01 nud stale", "02:00:00:00:00:01 nud reachable"]);
-        assert!(refreshed > ROUNDS, "{family}: {refreshed} of {} packets were cached", 2 * ROUNDS);
-        let changed = hits_with(["02:00:00:00:00:02 nud reachable", "02:00:00:00:00:01 nud reachable"]);
-        assert_eq!(changed, 0, "{family}");
+        let (peer, mac) = (bed.n2.address(Family::Ipv4).to_string(), Mac::from_bytes(bed.n2.mac("eth0")));
+        let before = bed.hits(&bed.n1);
+        for (round, state) in (0..ROUNDS).zip(["stale", "reachable"].iter().cycle()) {
+            set(&peer, &format!("{mac} nud {state}"));
+            set(&format!("2001:db8::{}", round / 2), &format!("02:00:00:00:77:{round:02}"));
+            pair.exchange(1, 100);
+        }
+        let hits = bed.hits(&bed.n1) - before;
+        assert!(hits > ROUNDS / 2, "{options}: {hits} of {} packets were cached", 2 * ROUNDS);
+        pair.warm_up();
+        set(&peer, "02:00:00:00:78:01 nud permanent");
+        pair.client.send(b"lost").unwrap();
+        assert!(drain(&pair.server).is_empty(), "{options}");
     }
 }

@@ -8,7 +8,9 @@
     reason = "a test that cannot go on stops"
 )]
 
+mod applications;
 mod changes;
+mod churn;
 mod cut;
 mod engine;
 mod flows;
@@ -59,6 +61,19 @@ fn many_isolated_endpoints() {
     figures::table("The policy compiler", "The library alone, without an agent.");
     engine::many();
     println!("BENCH-END");
+}
+
+#[test]
+#[ignore = "a benchmark: cargo xtask bench"]
+fn one_policy_per_application() {
+    applications::loading();
+    applications::cluster_size();
+}
+
+#[test]
+#[ignore = "a benchmark: cargo xtask bench"]
+fn thousands_of_flows_under_churn() {
+    churn::compare();
 }
 
 fn measure(crowd: Crowd) {

@@ -76,7 +76,7 @@ fn against_baseline() {
         .map(|(name, folder)| Lab::by(&folder, name, &["--nodes", "2", "--pods", "1", "--preset", "canal"]));
     labs.iter().for_each(|lab| apply(lab, POLICY));
     let ways = labs.each_ref().map(pods);
-    for metric in [Metric::OneStream, Metric::RoundTrip, Metric::ShortConnection] {
+    for metric in [Metric::OneStream, Metric::RoundTrip, Metric::Connect, Metric::ShortConnection] {
         let round = |number: usize| {
             let mut values = [0.0; 3];
             (0..3).map(|turn| (number + turn) % 3).for_each(|at| values[at] = ways[at].measure(metric));

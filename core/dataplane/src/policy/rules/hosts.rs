@@ -266,7 +266,7 @@ fn evaluate_link(point: EvaluationPoint, link: Field) -> Vec<Rule> {
 
 fn to_node(has_pre_dnat: bool) -> Vec<Rule> {
     let mut rules = exemptions(Field::Iifname);
-    rules.extend(has_pre_dnat.then(|| if_pre_dnat_allowed(MARK_EPOCH)));
+    rules.extend(has_pre_dnat.then(accept_if_pre_dnat_allowed));
     rules.push(vec![is_reply(), goto(REPLIES_IN)]);
     rules.extend(evaluate_link(LOCAL_IN, Field::Iifname));
     rules
@@ -304,7 +304,7 @@ fn replies_out(has_pre_dnat: bool) -> Vec<Rule> {
 fn forwarded(has_pre_dnat: bool) -> Vec<Rule> {
     let mut rules = vec![accept_current_epoch(), vec![Statement::InState(&[Untracked]), ACCEPT]];
     if has_pre_dnat {
-        rules.extend([if_pre_dnat_allowed(OUTPUT_LINK), vec![is_reply(), goto(OUTPUT_LINK)]]);
+        rules.extend([Statement::Marked(PRE_DNAT_ALLOWED), is_reply()].map(|it| vec![it, goto(OUTPUT_LINK)]));
     }
     rules.extend([vec![jump(INPUT_LINK)], vec![goto(OUTPUT_LINK)]]);
     rules
@@ -321,9 +321,9 @@ fn forwarded_link(direction: Direction) -> Vec<Rule> {
         .concat()
 }
 
-/// Returns a rule that, if a pre-DNAT policy allowed the packet, clears the mark bit and continues in the chain `then`.
-fn if_pre_dnat_allowed(then: &'static str) -> Rule {
-    vec![Statement::Marked(PRE_DNAT_ALLOWED), Statement::Unmark(PRE_DNAT_ALLOWED), goto(then)]
+/// Returns a rule that, if a pre-DNAT policy allowed the packet, clears the mark bit and accepts the connection.
+fn accept_if_pre_dnat_allowed() -> Rule {
+    vec![Statement::Marked(PRE_DNAT_ALLOWED), Statement::Unmark(PRE_DNAT_ALLOWED), goto(MARK_EPOCH)]
 }
 
 fn pre_dnat() -> Vec<Rule> {

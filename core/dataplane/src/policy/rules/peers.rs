@@ -7,7 +7,7 @@
 use tartan_model::Family;
 
 pub use super::shared::is_by_packet;
-use super::shared::{LOCAL_PODS, address_set, client, look_up, rate_limited_log, verdict_of};
+use super::shared::{address_set, look_up, rate_limited_log, verdict_of};
 use super::strays;
 use crate::nftables::CtDirection::{Original, Reply};
 use crate::nftables::KeyType::{self, Port, Protocol};
@@ -19,7 +19,7 @@ use crate::policy::{
 use crate::reserved::mark::TIER_ALLOWED;
 
 /// The protocols whose messages have a type and code instead of ports.
-const ICMP_PROTOCOLS: [u8; 2] = [1, 58];
+pub(super) const ICMP_PROTOCOLS: [u8; 2] = [1, 58];
 
 pub fn address_set_name(id: AddressSetId, family: Family) -> String {
     format!("a{}_{id}", digit(family))
@@ -150,7 +150,7 @@ pub fn address_sets(id: AddressSetId) -> [Set; 2] {
 pub struct PeerSetObjects {
     /// The sets of member addresses, each with the verdict for its members.
     pub members: Vec<(StageVerdict, Set)>,
-    /// The verdict maps for address ranges. Empty if the peer set has tiers.
+    /// The verdict maps for address ranges, one for each family that has any.
     pub ranges: Vec<Set>,
     /// The entry chain, followed by the tier chains that it jumps to.
     pub chains: Vec<Chain>,
@@ -217,7 +217,8 @@ pub fn peer_set(row: &PeerSet) -> PeerSetObjects {
         }
         rules.extend(tier_rules(row, last, actions));
     } else {
-        for family in Family::ALL {
+        let has_ranges = |family: &Family| row.ranges.iter().any(|(first, ..)| Family::of(*first) == *family);
+        for family in Family::ALL.into_iter().filter(has_ranges) {
             let map = address_set(ranges_map(id, family), family).with(Data::Verdict).intervals();
             rules
                 .push(look_up(direction == Direction::Ingress, by_packet, family, |peer| map.dispatch(peer)));
@@ -260,13 +261,7 @@ fn tier_rules(
 
 /// Returns the chain for pods with the same policies. It picks the peer address check by port, with a default.
 pub fn identity(row: &Identity, maps: &[PortMap]) -> Chain {
-    let mut rules: Vec<Rule> = match (row.is_remote, row.direction) {
-        (false, _) => Vec::new(),
-        (true, Direction::Ingress) => {
-            Family::ALL.map(|f| vec![LOCAL_PODS[f].lacks([client(f)]), RETURN]).into()
-        }
-        (true, Direction::Egress) => vec![strays::skip_unicast()],
-    };
+    let mut rules = Vec::from_iter(row.is_remote.then(strays::skip_unicast));
     for map in maps {
         rules.push(vec![
             map.set(row.id).dispatch(map.key(is_by_packet(row.stage))),

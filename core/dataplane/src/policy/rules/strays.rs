@@ -32,7 +32,7 @@ const IGMP: &[u8] = &[2];
 /// The field in which the bridge stores a tag that identifies the receiving pod.
 const TAG: [Field; 1] = [Field::Priority];
 
-/// Returns the first rule of the forward chain, which sends frames not addressed to their receiver to a separate chain.
+/// Returns the rule of the forward chain that sends frames not addressed to their receiver to a separate chain.
 pub(super) fn entry() -> Rule {
     vec![Statement::Marked(STRAY), goto(ENTRY)]
 }

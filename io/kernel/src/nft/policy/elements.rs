@@ -97,7 +97,7 @@ pub(super) fn ports(row: &Identity) -> Vec<Element> {
 }
 
 /// Encodes a port as a field of a concatenated key, padded to a 4-byte register.
-fn port_bytes(port: u16) -> [u8; 4] {
+pub(super) fn port_bytes(port: u16) -> [u8; 4] {
     let [high, low] = port.to_be_bytes();
     [high, low, 0, 0]
 }

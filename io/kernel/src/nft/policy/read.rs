@@ -12,7 +12,7 @@ use tartan_dataplane::policy::{
     AddressSet, AddressSetId, Direction, Epoch, HostBinding, Identity, IdentityId, LocalPodAddress, PeerSet,
     PeerSetId, PeerTier, PolicyRow, Stage, StageVerdict,
 };
-use tartan_model::{Family, IfName};
+use tartan_model::{Cidr, Family, IfName};
 
 use super::super::elements::{self, RawElement as Element, decode_comment, decode_verdict};
 use super::super::encode::in_table;
@@ -22,7 +22,7 @@ use super::elements::{
     addresses_of, identity_of, peer_set_of, read_binding, read_epoch, read_failsafe, read_hairpin, read_link,
     read_local_pod, read_member, read_ports, read_ranges, read_station, stage_verdict,
 };
-use super::{ID, compare, is_ours};
+use super::{ID, TEMPORARY, compare, is_ours, remote};
 use crate::KernelError;
 use crate::wire::{self, Attributes};
 
@@ -50,10 +50,14 @@ pub(super) fn read(nft: &mut Nftables) -> Result<Option<TableContents>, KernelEr
     let tables = nft.dump(NFT_MSG_GETTABLE, TableFamily::Inet, &all(), |body| {
         is_ours(body).then(|| (number(body, NFTA_TABLE_OWNER), number(body, NFTA_TABLE_FLAGS).unwrap_or(0)))
     })?;
-    let Some((owner, flags)) = tables.into_iter().next() else { return Ok(None) };
+    // The copy outlives a replacement only if that was interrupted, and must then be removed.
+    let has_copy = nft.tables(TableFamily::Inet)?.iter().any(|name| name == TEMPORARY.name);
+    let Some((owner, flags)) = tables.into_iter().next() else {
+        return Ok(has_copy.then(|| TableContents { is_damaged: true, ..TableContents::default() }));
+    };
     let mut reader =
         Reader { nft, sets: BTreeMap::new(), chains: BTreeMap::new(), found: TableContents::default() };
-    (reader.found.owner, reader.found.flags) = (owner, flags);
+    (reader.found.owner, reader.found.flags, reader.found.is_damaged) = (owner, flags, has_copy);
     reader.dump_objects()?;
     reader.static_objects()?;
     reader.bindings()?;
@@ -62,6 +66,9 @@ pub(super) fn read(nft: &mut Nftables) -> Result<Option<TableContents>, KernelEr
         reader.add_row(read_station(&element).map(PolicyRow::Station));
     }
     reader.hosts()?;
+    let (rows, is_complete) = remote::read(|set| Ok(reader.elements(set)?.unwrap_or_default()))?;
+    reader.found.is_damaged |= !is_complete;
+    reader.found.rows.extend(rows.into_iter().map(PolicyRow::Remote));
     let chains: Vec<String> = reader.chains.keys().cloned().collect();
     for name in chains {
         if let Some(id) = peer_set_of(&name) {
@@ -322,6 +329,8 @@ impl Reader<'_> {
             let some = self.elements(set)?.and_then(|elements| {
                 read_ranges(elements, |nft_verdict: Option<&Verdict>| stage_verdict(nft_verdict?, direction))
             });
+            // Tartan creates no map without ranges.
+            let some = some.filter(|some| !some.is_empty());
             ranges = ranges.zip(some).map(|(all, some)| [all, some].concat());
         }
         self.add_row(ranges.map(|ranges| {
@@ -342,8 +351,14 @@ impl Reader<'_> {
         let receivers = if peers::has_receivers(by_packet, direction) { strays::BY_RECEIVER } else { 0 };
         let before =
             usize::from(is_logged) + receivers + peers::member_verdicts(by_packet).len() * Family::ALL.len();
+        // The chains depend only on the families that have ranges. The caller reads the real ranges.
+        let with_ranges = Family::ALL.into_iter().filter(|family| has(peers::ranges_map(id, *family)));
+        let ranges: Vec<_> = with_ranges
+            .map(Cidr::everything)
+            .map(|all| (all.first(), all.last(), StageVerdict::Deny))
+            .collect();
         let mut tiers = Vec::new();
-        if !has(peers::ranges_map(id, Family::Ipv4)) {
+        if ranges.is_empty() && first.len() > before + 1 {
             while let Some((_, rules)) = self.chains.get(&peers::peer_set_chain(id, tiers.len() + 1)) {
                 tiers.push(read_tier(rules, direction, false)?);
             }
@@ -354,7 +369,7 @@ impl Reader<'_> {
             Some(PeerTier { end, .. }) => (*end)?,
             None => stage_verdict(&verdict_of(first.last()?)?, direction)?,
         };
-        Some(PeerSet { id, direction, by_packet, is_logged, ranges: Vec::new(), otherwise, tiers })
+        Some(PeerSet { id, direction, by_packet, is_logged, ranges, otherwise, tiers })
     }
 
     fn identity(&mut self, stage: Stage, direction: Direction, id: IdentityId) -> Result<(), KernelError> {

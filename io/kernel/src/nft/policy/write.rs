@@ -1,24 +1,24 @@
-//! Translates row changes into a transaction that either updates the policy table in place or recreates it.
+//! Translates row changes into a transaction that either updates the policy table in place or writes a new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tartan_dataplane::nftables::{Chain, Set};
+use tartan_bpf::Subject;
+use tartan_dataplane::nftables::{Chain, Set, TableId};
 use tartan_dataplane::policy::rules;
 use tartan_dataplane::policy::rules::hosts::{self, EvaluationPoint};
 use tartan_dataplane::policy::rules::peers::{self, PortMap};
 use tartan_dataplane::policy::{
     AddressSet, AddressSetId, Direction, HostBinding, Identity, IdentityId, PeerSet, PeerSetId, PolicyKey,
-    PolicyRow, PolicyTable, Stage, StageVerdict,
+    PolicyRow, PolicyTable, RemoteKey, Stage, StageVerdict,
 };
 use tartan_dataplane::{Key, Notice, Row, Step};
 
 use super::super::elements::RawElement;
 use super::super::writer::{Origin, Transaction, WriteMode};
-use super::ID;
 use super::elements::{
     addresses, binding, epoch_element, failsafe, host_endpoint, local_pod, member, ports, ranges, station,
 };
-use super::read::TableContents;
+use super::{ID, remote};
 
 /// A change to one row. `new` is `None` for a removal, and `old` is `None` for a creation.
 #[derive(Debug, Clone, Copy)]
@@ -65,8 +65,37 @@ impl<'a> RowChange<'a> {
             | PolicyRow::AddressBinding(_)
             | PolicyRow::Own(_)
             | PolicyRow::Station(_)
-            | PolicyRow::PeerSetEntry(_) => false,
+            | PolicyRow::PeerSetEntry(_)
+            | PolicyRow::Remote(_) => false,
         })
+    }
+
+    pub(super) fn key(&self) -> PolicyKey {
+        self.new.or(self.old).map_or(PolicyKey::Table, PolicyRow::key)
+    }
+
+    /// Returns the subjects of the flows whose verdict the change can affect, or `None` if it can affect any flow.
+    pub(super) fn subjects(&self) -> Option<Vec<Subject>> {
+        match self.key() {
+            // A new epoch only makes the kernel evaluate connections again. The other changes decide the result.
+            PolicyKey::Table => {
+                let (old, new) = self.old_table().zip(self.table())?;
+                (old.intact && old.stages == new.stages).then(Vec::new)
+            }
+            PolicyKey::PeerSetEntry(_, address)
+            | PolicyKey::AddressBinding(address, _)
+            | PolicyKey::Own(address)
+            | PolicyKey::Remote(RemoteKey::Entry(_, address) | RemoteKey::Binding(address)) => {
+                Some(vec![Subject::Address(address)])
+            }
+            PolicyKey::Station(mac) => Some(vec![Subject::Mac(mac)]),
+            PolicyKey::AddressSet(_)
+            | PolicyKey::PeerSet(_)
+            | PolicyKey::Identity(_)
+            | PolicyKey::HostBinding(..)
+            | PolicyKey::Failsafe(..)
+            | PolicyKey::Remote(RemoteKey::PeerSet(_) | RemoteKey::Identity(_)) => None,
+        }
     }
 
     pub(super) fn is_removal(&self) -> bool {
@@ -79,13 +108,13 @@ impl<'a> RowChange<'a> {
 
     /// Returns the notification that describes the row after this change is committed.
     pub(super) fn notice(&self) -> Notice {
-        match (self.new, self.old) {
-            (Some(PolicyRow::Table(table)), _) => {
+        match self.new {
+            Some(PolicyRow::Table(table)) => {
                 let table = PolicyTable { intact: true, ..table.clone() };
                 Notice::Present(Row::Policy(PolicyRow::Table(table)))
             }
-            (Some(row), _) => Notice::Present(Row::Policy(row.clone())),
-            (None, old) => Notice::Gone(Key::Policy(old.map_or(PolicyKey::Table, PolicyRow::key))),
+            Some(row) => Notice::Present(Row::Policy(row.clone())),
+            None => Notice::Gone(Key::Policy(self.key())),
         }
     }
 }
@@ -93,7 +122,7 @@ impl<'a> RowChange<'a> {
 /// Builds a transaction that updates the existing table. The table row goes first, because all other rows depend on it.
 /// Chains and sets of unused stages are deleted last, because other changes may still remove elements from them.
 pub(super) fn in_place(changes: &[RowChange<'_>], mode: WriteMode, skipped: &BTreeSet<usize>) -> Transaction {
-    let mut writer = Writer { txn: Transaction::new(mode) };
+    let mut writer = Writer { txn: Transaction::new(mode), id: ID, is_new: false };
     let steps = || changes.iter().enumerate().filter(|(number, _)| !skipped.contains(number));
     for (number, change) in steps() {
         if let Some(table) = change.table() {
@@ -115,41 +144,48 @@ pub(super) fn in_place(changes: &[RowChange<'_>], mode: WriteMode, skipped: &BTr
     writer.txn
 }
 
-/// Builds a transaction that deletes the table and recreates it from the rows in `found`, with the changes applied.
-pub(super) fn recreate(
-    changes: &[RowChange<'_>],
-    mode: WriteMode,
-    found: Option<TableContents>,
-) -> Transaction {
-    let mut txn = Transaction::new(mode);
-    if found.is_some() {
-        txn.at(Origin::Table).delete_table(ID.family, ID.name);
-    }
-    let found = found.map(|found| found.rows).unwrap_or_default();
-    let mut rows: BTreeMap<PolicyKey, PolicyRow> = found.into_iter().map(|row| (row.key(), row)).collect();
-    let mut origins = BTreeMap::new();
-    for (number, change) in changes.iter().enumerate() {
-        match (change.new, change.old) {
-            (Some(row), _) => {
+/// The contents of a table that is written from scratch.
+pub(super) struct NewTable<'a> {
+    pub(super) table: &'a PolicyTable,
+    rows: BTreeMap<PolicyKey, PolicyRow>,
+    /// The index of the change that each written row comes from.
+    origins: BTreeMap<PolicyKey, usize>,
+}
+
+impl<'a> NewTable<'a> {
+    /// Applies the changes, which include the row `table`, to the rows that were found in the kernel.
+    pub(super) fn new(
+        table: &'a PolicyTable,
+        changes: &[RowChange<'_>],
+        found: Vec<PolicyRow>,
+    ) -> NewTable<'a> {
+        let mut rows: BTreeMap<PolicyKey, PolicyRow> =
+            found.into_iter().map(|row| (row.key(), row)).collect();
+        let mut origins = BTreeMap::new();
+        for (number, change) in changes.iter().enumerate() {
+            if let Some(row) = change.new {
                 rows.insert(row.key(), row.clone());
                 origins.insert(row.key(), number);
+            } else {
+                rows.remove(&change.key());
             }
-            (None, Some(row)) => {
-                rows.remove(&row.key());
+        }
+        fill_missing_rows(&mut rows);
+        NewTable { table, rows, origins }
+    }
+
+    /// Appends the messages that create the table `id` with everything but its base chains.
+    pub(super) fn write(&self, txn: Transaction, id: TableId, flags: u32) -> Transaction {
+        let mut writer = Writer { txn, id, is_new: true };
+        for (key, row) in &self.rows {
+            let origin = self.origins.get(key).map_or(Origin::ExistingRow, |number| Origin::Step(*number));
+            match row {
+                PolicyRow::Table(table) => writer.table(origin, table, flags, None),
+                row => writer.put(origin, row, None),
             }
-            (None, None) => {}
         }
+        writer.txn
     }
-    fill_missing_rows(&mut rows);
-    let mut writer = Writer { txn };
-    for (key, row) in &rows {
-        let origin = origins.get(key).map_or(Origin::ExistingRow, |number| Origin::Step(*number));
-        match row {
-            PolicyRow::Table(table) => writer.table(origin, table, mode.flags, None),
-            row => writer.put(origin, row, None),
-        }
-    }
-    writer.txn
 }
 
 /// Makes rows from a damaged table consistent. A missing identity or peer set that another row refers to is replaced by
@@ -218,6 +254,9 @@ fn identities_of(row: &PolicyRow) -> Vec<(IdentityId, Stage, Direction)> {
 
 struct Writer {
     txn: Transaction,
+    id: TableId,
+    /// True if the transaction creates the table. Its base chains are then left to the caller.
+    is_new: bool,
 }
 
 impl Writer {
@@ -225,20 +264,21 @@ impl Writer {
     /// the epoch, which appears in one set and one rule.
     fn table(&mut self, origin: Origin, table: &PolicyTable, flags: u32, old: Option<&PolicyTable>) {
         if old.is_some_and(|old| old.intact && old.stages == table.stages) {
-            self.txn.at(origin).put_chains(ID, &[rules::mark_epoch_chain(table.epoch)]);
+            self.txn.at(origin).put_chains(self.id, &[rules::mark_epoch_chain(table.epoch)]);
         } else {
-            self.txn.at(Origin::Table).add_table(ID.family, ID.name, flags);
+            self.txn.at(Origin::Table).add_table(self.id.family, self.id.name, flags);
             let batch = self.txn.at(origin);
-            rules::sets(&table.stages).iter().for_each(|set| batch.add_set(ID, set));
+            rules::sets(&table.stages).iter().for_each(|set| batch.add_set(self.id, set));
             // Create default chains only for new stages. Those of existing stages may hold a host endpoint's rules.
             let is_new = |point: &EvaluationPoint| old.is_none_or(|old| !old.stages.contains(&point.stage));
             let mut chains = rules::chains(table.epoch, &table.stages);
             chains.extend(
                 EvaluationPoint::of(&table.stages).filter(is_new).map(EvaluationPoint::default_chain),
             );
-            batch.put_chains(ID, &chains);
+            chains.retain(|chain| !self.is_new || chain.base.is_none());
+            batch.put_chains(self.id, &chains);
         }
-        self.txn.at(origin).empty_set(ID, &rules::EPOCH_SET);
+        self.txn.at(origin).empty_set(self.id, &rules::EPOCH_SET);
         self.elements(origin, true, [epoch_element(table.epoch)]);
     }
 
@@ -254,12 +294,12 @@ impl Writer {
         chains.retain(|chain| needed.iter().all(|other| other.name != chain.name));
         let (batch, needed_sets) = (self.txn.at(origin), rules::sets(&table.stages));
         // The chains jump to each other, so flush all of them before deleting any.
-        chains.iter().for_each(|chain| batch.empty_chain(ID, chain));
+        chains.iter().for_each(|chain| batch.empty_chain(self.id, chain));
         rules::sets(&old.stages)
             .iter()
             .filter(|set| !needed_sets.contains(set))
-            .for_each(|set| batch.delete_set(ID, set));
-        chains.iter().for_each(|chain| batch.delete_chain(ID, &chain.name));
+            .for_each(|set| batch.delete_set(self.id, set));
+        chains.iter().for_each(|chain| batch.delete_chain(self.id, &chain.name));
     }
 
     fn put(&mut self, origin: Origin, row: &PolicyRow, old: Option<&PolicyRow>) {
@@ -273,7 +313,7 @@ impl Writer {
             PolicyRow::HostBinding(row) => {
                 let (maps, chain) = hosts::link(row);
                 self.reset_sets(origin, &maps);
-                self.txn.at(origin).put_chains(ID, &[chain]);
+                self.txn.at(origin).put_chains(self.id, &[chain]);
                 self.elements(origin, true, host_endpoint(row));
             }
             _ => {
@@ -296,15 +336,15 @@ impl Writer {
     /// Writes a peer set's chains and ranges. Its members are separate rows, and are kept.
     fn put_peer_set(&mut self, origin: Origin, row: &PeerSet, old: Option<&PolicyRow>) {
         let (objects, batch) = (peers::peer_set(row), self.txn.at(origin));
-        objects.sets().for_each(|set| batch.add_set(ID, set));
-        objects.ranges.iter().for_each(|set| batch.empty_set(ID, set));
-        batch.put_chains(ID, &objects.chains);
+        objects.sets().for_each(|set| batch.add_set(self.id, set));
+        objects.ranges.iter().for_each(|set| batch.empty_set(self.id, set));
+        batch.put_chains(self.id, &objects.chains);
         if let Some(PolicyRow::PeerSet(old)) = old {
             let before = peers::peer_set(old);
             let is_gone = |chain: &&Chain| !objects.chains.iter().any(|other| other.name == chain.name);
-            before.chains.iter().filter(is_gone).for_each(|chain| batch.delete_chain(ID, &chain.name));
+            before.chains.iter().filter(is_gone).for_each(|chain| batch.delete_chain(self.id, &chain.name));
             let is_gone = |set: &&Set| !objects.sets().any(|other| other == *set);
-            before.sets().filter(is_gone).for_each(|set| batch.delete_set(ID, set));
+            before.sets().filter(is_gone).for_each(|set| batch.delete_set(self.id, set));
         }
         self.elements(origin, true, ranges(row));
     }
@@ -315,13 +355,13 @@ impl Writer {
         let old = if let Some(PolicyRow::Identity(old)) = old { Some(old) } else { None };
         let old_name = old.map(|old| peers::identity_chain(old.stage, old.direction, old.id));
         if let Some(name) = old_name.filter(|name| *name != chain.name) {
-            self.txn.at(origin).delete_chain(ID, &name);
+            self.txn.at(origin).delete_chain(self.id, &name);
         }
         maps.iter().for_each(|map| self.reset_sets(origin, &[map.set(row.id)]));
         let batch = self.txn.at(origin);
-        batch.put_chains(ID, &[chain]);
+        batch.put_chains(self.id, &[chain]);
         let gone = old.map(PortMap::of).unwrap_or_default().into_iter().filter(|map| !maps.contains(map));
-        gone.for_each(|map| batch.delete_set(ID, &map.set(row.id)));
+        gone.for_each(|map| batch.delete_set(self.id, &map.set(row.id)));
         self.elements(origin, true, ports(row));
     }
 
@@ -329,18 +369,20 @@ impl Writer {
         match row {
             PolicyRow::Table(_) => {}
             PolicyRow::AddressSet(row) => {
-                peers::address_sets(row.id).iter().for_each(|set| self.txn.at(origin).delete_set(ID, set));
+                peers::address_sets(row.id)
+                    .iter()
+                    .for_each(|set| self.txn.at(origin).delete_set(self.id, set));
             }
             PolicyRow::PeerSet(row) => {
                 let (objects, batch) = (peers::peer_set(row), self.txn.at(origin));
                 // The first chain jumps to the others, so it must be deleted first.
-                objects.chains.iter().for_each(|chain| batch.delete_chain(ID, &chain.name));
-                objects.sets().for_each(|set| batch.delete_set(ID, set));
+                objects.chains.iter().for_each(|chain| batch.delete_chain(self.id, &chain.name));
+                objects.sets().for_each(|set| batch.delete_set(self.id, set));
             }
             PolicyRow::Identity(row) => {
                 let batch = self.txn.at(origin);
-                batch.delete_chain(ID, &peers::identity_chain(row.stage, row.direction, row.id));
-                PortMap::of(row).iter().for_each(|map| batch.delete_set(ID, &map.set(row.id)));
+                batch.delete_chain(self.id, &peers::identity_chain(row.stage, row.direction, row.id));
+                PortMap::of(row).iter().for_each(|map| batch.delete_set(self.id, &map.set(row.id)));
             }
             PolicyRow::HostBinding(row) => self.remove_host_endpoint(origin, row),
             _ => self.elements(origin, false, elements_of(row)),
@@ -352,27 +394,29 @@ impl Writer {
         self.elements(origin, false, host_endpoint(&HostBinding { own: Vec::new(), ..row.clone() }));
         let ((maps, chain), batch) = (hosts::link(row), self.txn.at(origin));
         if row.interface.is_some() {
-            batch.delete_chain(ID, &chain.name);
+            batch.delete_chain(self.id, &chain.name);
         } else {
             batch.put_chains(
-                ID,
+                self.id,
                 &[EvaluationPoint { stage: row.stage, direction: row.direction }.default_chain()],
             );
         }
-        maps.iter().for_each(|map| batch.delete_set(ID, map));
+        maps.iter().for_each(|map| batch.delete_set(self.id, map));
     }
 
     /// Creates sets, or empties them if they exist.
     fn reset_sets(&mut self, origin: Origin, sets: &[Set]) {
         let batch = self.txn.at(origin);
         for set in sets {
-            batch.add_set(ID, set);
-            batch.empty_set(ID, set);
+            batch.add_set(self.id, set);
+            if !self.is_new {
+                batch.empty_set(self.id, set);
+            }
         }
     }
 
     fn elements(&mut self, origin: Origin, add: bool, elements: impl IntoIterator<Item = RawElement>) {
-        elements.into_iter().for_each(|element| self.txn.element(origin, add, ID, element));
+        elements.into_iter().for_each(|element| self.txn.element(origin, add, self.id, element));
     }
 }
 
@@ -385,6 +429,7 @@ fn elements_of(row: &PolicyRow) -> Vec<RawElement> {
         PolicyRow::Own(row) => local_pod(row),
         PolicyRow::Station(mac) => vec![station(*mac)],
         PolicyRow::Failsafe(row) => vec![failsafe(row)],
+        PolicyRow::Remote(row) => remote::elements(row),
         PolicyRow::Table(_)
         | PolicyRow::AddressSet(_)
         | PolicyRow::PeerSet(_)

@@ -10,12 +10,16 @@ use std::time::{Duration, Instant};
 use tartan_dataplane::policy::{
     AddressBinding, AddressSet, AddressSetId, Direction, Epoch, FailsafeRule, HostBinding, Identity,
     IdentityId, LocalPodAddress, PeerSet, PeerSetEntry, PeerSetId, PeerTier, PolicyRow, PolicyTable,
-    PortClass, Stage, StageVerdict,
+    PortClass, RemotePorts, RemoteRow, Stage, StageVerdict,
 };
 use tartan_dataplane::{Row, Step};
 use tartan_kernel::netns;
+use tartan_model::{Family, PortBlock};
 
 use crate::common::Scratch;
+
+/// An inclusive range of ports.
+pub(crate) type Ports = (u16, u16);
 
 pub(crate) fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
@@ -138,6 +142,48 @@ pub(crate) fn local_pod(address: &str) -> Row {
         is_isolated: true,
         filters_egress_to_node: true,
     }))
+}
+
+/// Returns the identity of remote pods. Each class is a protocol, the server ports, the client ports and a peer set.
+pub(crate) fn remote_identity(id: u32, classes: &[(u8, Ports, Ports, u32)], otherwise: u32) -> Row {
+    let mut ports = Vec::new();
+    for &(protocol, servers, clients, peers) in classes {
+        for servers in PortBlock::cover(servers) {
+            ports.extend(PortBlock::cover(clients).map(|clients| RemotePorts {
+                protocol,
+                servers,
+                clients,
+                peers,
+            }));
+        }
+    }
+    ports.sort();
+    Row::Policy(PolicyRow::Remote(RemoteRow::Identity { id, ports, otherwise, about: "shop/db".into() }))
+}
+
+pub(crate) fn remote_peer_set(id: u32, open: &[Family]) -> Row {
+    Row::Policy(PolicyRow::Remote(RemoteRow::PeerSet { id, open: open.to_vec() }))
+}
+
+pub(crate) fn remote_entry(set: u32, address: &str, is_allowed: bool) -> Row {
+    Row::Policy(PolicyRow::Remote(RemoteRow::Entry { set, address: ip(address), is_allowed }))
+}
+
+pub(crate) fn remote_pod(address: &str, identity: u32) -> Row {
+    Row::Policy(PolicyRow::Remote(RemoteRow::Binding { address: ip(address), identity }))
+}
+
+/// Runs `nft` in a namespace, and returns its output. Panics if it fails.
+pub(crate) fn run_nft(scratch: &Scratch, command: &str) -> String {
+    let (done, text) = nft(scratch, &[command]);
+    assert!(done, "{command}: {text}");
+    text
+}
+
+/// Returns the number of packets in a named counter of the table `inet test`.
+pub(crate) fn counted(scratch: &Scratch, counter: &str) -> u64 {
+    let text = run_nft(scratch, &format!("list counter inet test {counter}"));
+    text.split_whitespace().skip_while(|word| *word != "packets").nth(1).unwrap().parse().unwrap()
 }
 
 pub(crate) fn create_all(rows: &[Row]) -> Vec<Step> {

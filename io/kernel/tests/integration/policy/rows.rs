@@ -5,14 +5,16 @@ use std::collections::BTreeSet;
 use tartan_dataplane::policy::Direction::{Egress, Ingress};
 use tartan_dataplane::policy::{
     AddressSetId, Direction, Epoch, Identity, IdentityId, PeerSet, PeerSetEntry, PeerSetId, PeerTier,
-    PolicyKey, PolicyRow, PolicyTable, PortClass, Stage, StageVerdict,
+    PolicyKey, PolicyRow, PolicyTable, PortClass, RemoteRow, Stage, StageVerdict,
 };
 use tartan_dataplane::{KernelState, Key, Row, Step, StepError, diff};
 use tartan_kernel::Kernel;
+use tartan_model::Family;
 
 use super::fixtures::{
     addresses, at_stage, binding, create_all, failsafe, host_endpoint, identity, ip, local_pod, member, nft,
-    peer_set, peer_set_allowing, policy_table, table_with_stages, uniform_peers,
+    peer_set, peer_set_allowing, policy_table, remote_entry, remote_identity, remote_peer_set, remote_pod,
+    table_with_stages, uniform_peers,
 };
 use crate::common::{Scratch, apply_ok, change, remove};
 
@@ -70,9 +72,17 @@ fn all() -> Vec<Row> {
         denied(3, "255.255.255.255"),
         denied(3, "::"),
         identity(7, Ingress, &[(80, 80, 1), (8000, 9000, 2)], 1),
-        remote(identity(8, Ingress, &[(80, 80, 1)], 2)),
+        remote(identity(8, Egress, &[(80, 80, 3)], 3)),
+        remote_peer_set(0, &[]),
+        remote_peer_set(u32::MAX, &Family::ALL),
+        remote_entry(0, "10.1.0.5", true),
+        remote_entry(u32::MAX, "fd00::5", false),
+        remote_identity(9, &[(1, (0x0800, 0x08ff), clients, 0), (6, (1, 65534), clients, 0)], u32::MAX),
+        remote_identity(10, &[(17, (53, 53), (1024, 65535), u32::MAX)], 0),
+        remote_pod("10.2.0.5", 9),
+        remote_pod("fd00:2::5", 10),
         Row::Policy(PolicyRow::Identity(silent)),
-        binding(Ingress, "10.2.0.5", 8),
+        binding(Egress, "10.2.0.5", 8),
         binding(Ingress, "10.1.0.5", 7),
         binding(Egress, "10.1.0.5", u64::MAX),
         binding(Ingress, "fd00::5", 7),
@@ -185,7 +195,7 @@ fn remote(mut row: Row) -> Row {
 }
 
 /// Updates `host` from the kernel's pending notifications. Returns true if the policy table had to be read again.
-fn follow(kernel: &mut Kernel, host: &mut KernelState) -> bool {
+pub(super) fn follow(kernel: &mut Kernel, host: &mut KernelState) -> bool {
     let notices = kernel.poll_events();
     for notice in notices.rows {
         host.observe(notice);
@@ -208,7 +218,7 @@ fn read(kernel: &mut Kernel) -> Vec<Row> {
 }
 
 /// Plans and applies steps for three rounds, which is enough to reach the desired rows.
-fn settle(kernel: &mut Kernel, host: &mut KernelState, want: &[Row]) {
+pub(super) fn settle(kernel: &mut Kernel, host: &mut KernelState, want: &[Row]) {
     for _ in 0..3 {
         let steps = diff(&want.iter().cloned().collect(), host);
         let steps: Vec<Step> =
@@ -351,8 +361,10 @@ fn table_matches_snapshot() {
         member(2, "fd00:1::1"),
         identity(3, Ingress, &[(80, 80, 1), (8000, 8999, 1)], 1),
         identity(4, Egress, &[], 2),
-        remote(identity(5, Ingress, &[(80, 80, 1)], 1)),
-        binding(Ingress, "10.2.0.5", 5),
+        remote_peer_set(5, &[Family::Ipv6]),
+        remote_entry(5, "10.1.0.5", true),
+        remote_identity(6, &[(6, (80, 80), PortClass::ALL, 5), (17, (4096, 8191), (53, 53), 5)], 5),
+        remote_pod("10.2.0.5", 6),
         binding(Ingress, "10.1.0.5", 3),
         binding(Egress, "10.1.0.5", 4),
         binding(Ingress, "fd00:1::5", 3),
@@ -363,6 +375,8 @@ fn table_matches_snapshot() {
     let (listed, text) = nft(&scratch, &["list", "table", "inet", "tartan-policy"]);
     assert!(listed, "{text}");
     insta::assert_snapshot!(text);
+    let (listed, text) = nft(&scratch, &["--json", "list", "ruleset"]);
+    assert!(listed && text.contains("remote_by_client_port"), "{text}");
 }
 
 /// Modifies rows of every kind at once, without recreating the table.
@@ -387,10 +401,14 @@ fn rows_are_updated_in_place() {
             PolicyRow::Identity(row) => {
                 row.ports.pop();
                 row.about += "changed";
-                row.is_remote = row.direction == Ingress && !row.is_remote;
+                row.is_remote = row.direction == Egress && !row.is_remote;
             }
             PolicyRow::AddressBinding(row) => row.about += " changed",
             PolicyRow::Own(row) => row.is_isolated = false,
+            PolicyRow::Remote(RemoteRow::PeerSet { open, .. }) => *open = vec![Family::Ipv6],
+            PolicyRow::Remote(RemoteRow::Entry { is_allowed, .. }) => *is_allowed = !*is_allowed,
+            PolicyRow::Remote(RemoteRow::Identity { ports, .. }) => ports.retain(|block| block.protocol == 6),
+            PolicyRow::Remote(RemoteRow::Binding { identity, .. }) => *identity = 19 - *identity,
             PolicyRow::AddressSet(_)
             | PolicyRow::HostBinding(_)
             | PolicyRow::Failsafe(_)
@@ -505,7 +523,16 @@ fn outside_changes_are_detected_and_repaired() {
         format!("delete element {table} itself_ipv4 {{ 10.1.0.5 . 10.1.0.5 }}"),
         format!("add element {table} own_ipv4 {{ 10.1.0.77 }}"),
         format!("add element {table} h4_0000000000000001 {{ 10.1.0.77 }}"),
-        format!("add element {table} n4_0000000000000001 {{ 10.1.0.0/24 : return }}"),
+        format!("add element {table} n4_0000000000000002 {{ 11.1.0.0/24 : return }}"),
+        format!("flush map {table} n6_0000000000000002"),
+        format!("flush map {table} remote_pods_ipv6"),
+        format!("flush map {table} remote_ports"),
+        format!("flush map {table} remote_identities"),
+        format!("flush set {table} remote_with_client_ports"),
+        format!("add element {table} remote_open_ipv4 {{ 0x77 }}"),
+        format!("add element {table} remote_deny_ipv4 {{ 0 . 10.1.0.5 }}"),
+        format!("add element {table} remote_allow_ipv4 {{ 0x77 . 10.1.0.77 }}"),
+        format!("flush chain {table} remote_by_client"),
         format!("flush map {table} ingress_ipv4"),
     ] {
         settle(&mut kernel, &mut host, &all());

@@ -456,7 +456,7 @@ fn to_publish(world: &World, key: &AttachmentKey) -> Option<PublishedEndpoint> {
     Some(PublishedEndpoint {
         pod: endpoint.pod.clone(),
         network: endpoint.network.clone(),
-        addresses: endpoint.addresses.clone(),
+        addresses: endpoint.addresses.clone().into(),
         labels,
         ports: pod.map(|pod| pod.ports.as_slice().into()).unwrap_or_default(),
         service_account: pod.and_then(|pod| pod.service_account.clone()),

@@ -38,7 +38,7 @@ pub fn addresses_named(
         let named = named
             .filter_map(|(key, _)| world.workloads.remote_endpoint(node, key, &world.networks, &world.ipam));
         let named = named.filter(|remote| is_visible(remote.network));
-        found.insert(node, named.flat_map(|remote| remote.addresses).collect());
+        found.insert(node, named.flat_map(|remote| remote.addresses.to_vec()).collect());
     }
     found.retain(|_, addresses| !addresses.is_empty());
     found

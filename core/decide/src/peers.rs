@@ -81,8 +81,14 @@ impl Peers {
     }
 
     /// Returns the peers that do not answer through the sleeve, limited to the number that a node may publish.
+    ///
+    /// Every change of the list is sent to all nodes. In a large cluster, the list therefore omits the peers that no
+    /// relay reaches either: all nodes would report the same failed peers.
     pub fn unreachable(&self) -> Vec<NodeId> {
-        self.silent().take(Node::MAX_UNREACHABLE).collect()
+        let is_relayed =
+            |peer: NodeId| self.path_states.get(&(peer, Path::Relay)).is_none_or(|it| it.fault.is_none());
+        let is_small = self.nodes.len() <= Node::MAX_UNREACHABLE;
+        self.silent().filter(|peer| is_small || is_relayed(*peer)).take(Node::MAX_UNREACHABLE).collect()
     }
 
     pub(crate) fn encryption_state(&self, peer: &NodeId) -> Option<&PeerEncryption> {

@@ -64,7 +64,7 @@ pub(crate) fn own_endpoints_with(world: &World, addresses: &BTreeSet<IpAddr>) ->
 pub(crate) fn duplicates_on(world: &World, node: &NodeId) -> Vec<Scope> {
     let published = world.workloads.published_by(node).map(|(_, published)| published);
     let in_segment = published.filter(|published| published.mac.is_some());
-    let addresses: BTreeSet<IpAddr> = in_segment.flat_map(|it| &it.addresses).copied().collect();
+    let addresses: BTreeSet<IpAddr> = in_segment.flat_map(|it| it.addresses.iter()).copied().collect();
     if addresses.is_empty() { Vec::new() } else { own_endpoints_with(world, &addresses) }
 }
 

@@ -30,6 +30,11 @@ pub struct World {
 }
 
 impl World {
+    /// Returns true if the agent always knows the pods of other nodes. Otherwise it loads them only for commands.
+    pub fn tracks_remote_pods(&self) -> bool {
+        !self.workloads.reports_own_pods() || self.networks.iter().any(|network| network.needs_remote_pods())
+    }
+
     /// Returns the World of an agent that knows only its own node's ID and name.
     pub fn new(id: NodeId, name: NodeName) -> World {
         World {

@@ -1,6 +1,6 @@
 //! What goes into the mesh and comes out of it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use crate::Token;
@@ -74,6 +74,15 @@ pub enum Input {
         barrier: u64,
         /// Why the kernel has not everything, or nothing.
         reasons: Vec<String>,
+    },
+    /// Replaces this node's report, which is sent only to members that ask for it.
+    Report(Vec<u8>),
+    /// Asks other nodes for their reports. Older releases do not answer.
+    AskReports {
+        /// The answer's ticket.
+        ticket: u64,
+        /// The nodes to ask. Failed members are skipped.
+        nodes: BTreeSet<NodeId>,
     },
     /// Forgets another node: others may have its numbers then.
     Forget {
@@ -164,6 +173,8 @@ pub enum Answer {
     Number(u16),
     /// It is done.
     Done,
+    /// The report of each running node that was requested, or `None` if it has not answered in time.
+    Reports(BTreeMap<NodeId, Option<Vec<u8>>>),
     /// Some members have not confirmed that their kernels have every object.
     Unsettled {
         /// The members that are alive, each with its reason.

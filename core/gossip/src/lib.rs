@@ -22,6 +22,7 @@ mod mesh;
 mod nat;
 mod post;
 mod records;
+mod reports;
 mod ring;
 mod rumor;
 mod saved;

@@ -13,6 +13,7 @@ use crate::life::Peer;
 use crate::members::Members;
 use crate::nat::Nat;
 use crate::records::Records;
+use crate::reports::Reports;
 use crate::ring::message::Place;
 use crate::ring::table::Table;
 use crate::ring::{Claim, Ring};
@@ -42,6 +43,7 @@ pub struct Mesh {
     pub(crate) members: Members,
     pub(crate) comparisons: Comparisons,
     pub(crate) barriers: Barriers,
+    pub(crate) reports: Reports,
     pub(crate) heard: Heard,
     pub(crate) shared: Shared,
     /// The disk refuses writes, so this node sends nothing about address blocks.
@@ -102,6 +104,7 @@ impl Mesh {
             members,
             comparisons: Comparisons::default(),
             barriers: Barriers::default(),
+            reports: Reports::default(),
             heard,
             shared,
             is_disk_failing: false,
@@ -153,6 +156,8 @@ impl Mesh {
             }
             Input::Lend { loan, is_granted } => self.ring.lend(loan, is_granted, &mut self.env),
             Input::Barrier { ticket } => self.begin_barrier(ticket),
+            Input::Report(report) => self.reports.own = report,
+            Input::AskReports { ticket, nodes } => self.request_reports(ticket, &nodes),
             Input::Settled { barrier, reasons } => self.settle_barrier(barrier, reasons),
             Input::Forget { ticket, node, is_forced } => {
                 let peer = Peer::of(&node);
@@ -188,6 +193,7 @@ impl Mesh {
             self.members.deadline(),
             self.comparisons.deadline(),
             self.barriers.deadline(),
+            self.reports.deadline(),
             self.env.rumors.deadline(),
             self.nat.deadline(),
             self.call,
@@ -272,6 +278,7 @@ impl Mesh {
         }
         self.advance_comparison();
         self.advance_barriers();
+        self.advance_reports();
         self.spread();
         let departed = self.ring.table.take_departed(now.moment);
         // This node may have been forgotten, and not be a member again yet. Its own entries are true all the same.

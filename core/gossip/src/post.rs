@@ -100,6 +100,10 @@ impl Mesh {
                 }
             }
             Message::Barrier { barrier, objects } => self.hear_barrier(sender, barrier, objects),
+            Message::AskReport(number) => {
+                self.env.reply(sender, Message::Report(number, self.reports.own.clone()))
+            }
+            Message::Report(number, report) => self.reports.receive(from, number, report),
             Message::Settled { barrier, reasons } => self.hear_settled(sender, barrier, reasons),
             Message::Seen { to, address, before, padding } if to == self.me => {
                 let sighting = |life: &Life| Sighting {

@@ -60,6 +60,10 @@ pub(crate) enum Message {
     Seen { to: Peer, address: IpAddr, before: Option<IpAddr>, padding: Vec<u8> },
     /// Asks a node behind NAT to open a connection and collect a long message.
     Fetch(Token),
+    /// Asks for the receiver's report. The number identifies the request.
+    AskReport(u64),
+    /// The answer to [`Message::AskReport`].
+    Report(u64, Vec<u8>),
 }
 
 /// A message as it was read.

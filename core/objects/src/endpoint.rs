@@ -23,7 +23,7 @@ pub struct PublishedEndpoint {
     pub pod: PodName,
     pub network: NetworkName,
     /// The interface's addresses, at most [`MAX_ADDRESSES`].
-    pub addresses: Vec<IpAddr>,
+    pub addresses: Arc<[IpAddr]>,
     /// Labels that other nodes cannot read from a Pod object, at most [`MAX_LABELS`].
     #[serde(skip_serializing_if = "has_none")]
     pub labels: Arc<Labels>,
@@ -90,7 +90,7 @@ struct Written {
 impl TryFrom<Written> for PublishedEndpoint {
     type Error = EndpointTooLarge;
     fn try_from(written: Written) -> Result<Self, EndpointTooLarge> {
-        let Written { pod, network, mut addresses, labels, ports, service_account, mut names, mac, since_ms } =
+        let Written { pod, network, addresses, labels, ports, service_account, mut names, mac, since_ms } =
             written;
         let has_many = addresses.len() > MAX_ADDRESSES || labels.len() > MAX_LABELS;
         if has_many || ports.len() > MAX_PORTS || names.len() > MAX_NAMES {
@@ -98,9 +98,8 @@ impl TryFrom<Written> for PublishedEndpoint {
             return Err(EndpointTooLarge { addresses, labels, ports: ports.len(), names: names.len() });
         }
         // Save memory, because a cluster can have tens of thousands of endpoints.
-        addresses.shrink_to_fit();
         names.shrink_to_fit();
-        let (labels, ports) = (Arc::new(labels), ports.into());
+        let (addresses, labels, ports) = (addresses.into(), Arc::new(labels), ports.into());
         Ok(PublishedEndpoint {
             pod,
             network,

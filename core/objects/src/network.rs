@@ -469,6 +469,12 @@ impl Network {
         self.policy && self.egress_to_node == Some(EgressToNode::Policy)
     }
 
+    /// Returns true if agents must know the pods of other nodes to run this network.
+    pub fn needs_remote_pods(&self) -> bool {
+        // With BGP, a node can borrow the addresses that the lender's pods do not use.
+        self.policy || self.flow_log || self.is_segment() || self.bgp.is_some()
+    }
+
     /// Returns true if the network's pods share one Ethernet segment that spans all nodes.
     pub fn is_segment(&self) -> bool {
         let is_bridged = self.attachment == Attachment::Bridge && self.fabric == Fabric::Overlay;

@@ -344,7 +344,7 @@ pub struct Endpoint {
     /// The pod's service account.
     pub account: Option<Name>,
     /// A pod has at most one address per family.
-    pub addresses: Vec<IpAddr>,
+    pub addresses: Arc<[IpAddr]>,
     /// The named ports that the endpoint declares.
     pub ports: Arc<[NamedPort]>,
     /// True if the endpoint is on this node.

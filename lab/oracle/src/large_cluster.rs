@@ -23,7 +23,7 @@ pub fn endpoint(number: u32, local: bool) -> Endpoint {
         name: format!("p{number}").parse().unwrap(),
         labels: Arc::new(valid_labels(&labels.map(|(name, value)| (name.to_owned(), value)).into())),
         account: None,
-        addresses: vec![IpAddr::V4(v4), IpAddr::V6(v6)],
+        addresses: [IpAddr::V4(v4), IpAddr::V6(v6)].into(),
         ports: Arc::default(),
         local,
         profiles: None,

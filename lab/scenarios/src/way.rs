@@ -24,9 +24,9 @@ const LAST: Duration = Duration::from_millis(100);
 const CHUNK: usize = 128 << 10;
 /// Bytes of a small datagram's payload.
 const SMALL: usize = 64;
-/// How many round trips, and how many connections.
 const ROUND_TRIPS: usize = 4000;
-const CONNECTIONS: usize = 400;
+/// The number of connections in one measurement.
+pub const CONNECTIONS: usize = 400;
 /// The core of a flow that is alone.
 const CORE: usize = 0;
 /// The core of who receives datagrams.

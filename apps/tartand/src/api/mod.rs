@@ -87,6 +87,21 @@ impl SocketApi {
     }
 
     fn serve(&self, request: Request, netns: Option<OwnedFd>, client: Client) -> Result<Answer, Failure> {
+        match &request {
+            Request::Plan { objects } if objects.is_empty() => {}
+            Request::AllEndpoints
+            | Request::Evaluate { .. }
+            | Request::Plan { .. }
+            | Request::Outages { .. }
+            | Request::Unmatched { .. }
+            | Request::GroupsLeftOut
+            | Request::Lint
+            | Request::Graph
+            | Request::GraphOf(_)
+            | Request::Staged => self.cluster.load_remote_pods()?,
+            // Requests that clients send to all agents, such as `Status`, must not make each of them list all pods.
+            _ => {}
+        }
         match request {
             Request::Add(add) => self.add(add, netns, client),
             Request::Del(Del { key }) => {
@@ -237,11 +252,25 @@ impl SocketApi {
         self.ask(needs, move |view| answer(view, members.as_ref()))
     }
 
+    /// Explains a connection. If the pods of other nodes are unknown, the hint or the error reports that.
+    fn explain(&self, asked: Explain) -> Result<Explanation, Failure> {
+        let Err(Failure { message: cause, .. }) = self.cluster.load_remote_pods() else {
+            return self.explain_known(asked);
+        };
+        match self.explain_known(asked) {
+            Ok(explained) => {
+                let hints = Vec::from_iter(explained.hint.into_iter().chain([cause]));
+                Ok(Explanation { hint: Some(hints.join("; ")), ..explained })
+            }
+            Err(error) => Err(Failure { message: format!("{}; {cause}", error.message), ..error }),
+        }
+    }
+
     /// Explains a connection. If the destination is a Service, policies are evaluated for the pods behind it.
     ///
     /// The Service lookup is slow, so it runs in this thread. If the store is unreachable, the address is evaluated as
     /// given, because users need `explain` most during outages.
-    fn explain(&self, asked: Explain) -> Result<Explanation, Failure> {
+    fn explain_known(&self, asked: Explain) -> Result<Explanation, Failure> {
         let (service, hint) = match asked.destination {
             Party::Address(address) => match self.service_at(address, &asked) {
                 Err(Failure { code: FailureCode::Store, message }) => {

@@ -91,7 +91,7 @@ pub enum OwnEntry {
 #[derive(Debug, Clone)]
 pub enum ClusterCommand {
     PublishNode(Node),
-    /// Replace this node's [`Degradations`]. Sent only if [`ClusterBackend::stores_degradations`] returns true.
+    /// Replace this node's [`Degradations`].
     PublishDegradations(Vec<NodeCondition>),
     PublishEndpoint(AttachmentKey, PublishedEndpoint),
     /// Delete the published entry of a pod's interface.
@@ -138,8 +138,9 @@ impl LeaveDecision {
 
 /// The conditions of degraded nodes that no agent watches. Commands read them on demand.
 ///
-/// Most of them describe a peer, so one failure changes them on every other node.
-pub type Degradations = BTreeMap<NodeId, Vec<NodeCondition>>;
+/// Most of them describe a peer, so one failure changes them on every other node. The value is `None` for a node whose
+/// conditions could not be read.
+pub type Degradations = BTreeMap<NodeId, Option<Vec<NodeCondition>>>;
 
 /// Information about the other agents that is read from the store on demand.
 #[derive(Debug, Clone, Default)]
@@ -163,7 +164,7 @@ impl Members {
 
     /// Returns a node's degradations, or `None` if they could not be read.
     pub(crate) fn degradations_of(&self, node: &NodeId) -> Option<&[NodeCondition]> {
-        Some(self.degradations.as_ref()?.get(node).map_or(&[], Vec::as_slice))
+        self.degradations.as_ref()?.get(node).map_or(Some(&[]), Option::as_deref)
     }
 }
 
@@ -277,10 +278,13 @@ pub trait ClusterBackend: Send + Sync {
     /// Returns the nodes whose agents are running, or `None` if the store is unreachable.
     fn members(&self) -> Option<Members>;
 
-    /// Returns true if the store can keep [`Degradations`] without sending them to every agent. Otherwise they are part
-    /// of the node's entry.
-    fn stores_degradations(&self) -> bool {
-        false
+    /// Waits until the pods of other nodes have been reported, and keeps reporting them for the duration of a command.
+    /// A backend may otherwise omit them if no network needs them.
+    ///
+    /// # Errors
+    /// Fails if they were omitted and the store is unreachable.
+    fn load_remote_pods(&self) -> Result<(), Failure> {
+        Ok(())
     }
 
     /// Reads the degradations of `nodes`, or of all nodes if that is `None`. Returns `None` if the request fails.

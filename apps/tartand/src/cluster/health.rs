@@ -7,9 +7,7 @@ use tartan_model::{HealthSummary, NodeCondition};
 pub(super) struct OwnHealth {
     /// `None` until the first assessment, so that the store keeps what the previous agent published.
     whole: Option<HealthSummary>,
-    /// True if the store has a separate place for degradations.
-    is_separate: bool,
-    /// True while the store refuses to write there. The summary then includes the degradations.
+    /// True while the store refuses the separate record of degradations. The summary then includes them.
     pub(super) is_refused: bool,
     sent: Option<Vec<NodeCondition>>,
 }
@@ -21,20 +19,20 @@ fn is_watched(condition: &NodeCondition) -> bool {
 }
 
 impl OwnHealth {
-    pub(super) fn set(&mut self, whole: HealthSummary, is_separate: bool) {
-        (self.whole, self.is_separate) = (Some(whole), is_separate);
+    pub(super) fn set(&mut self, whole: HealthSummary) {
+        self.whole = Some(whole);
     }
 
     pub(super) fn summary(&self) -> Option<Box<HealthSummary>> {
         let mut summary = self.whole.clone()?;
-        summary.omits_degradations = self.is_separate && !self.is_refused;
+        summary.omits_degradations = !self.is_refused;
         summary.conditions.retain(|condition| !summary.omits_degradations || is_watched(condition));
         Some(Box::new(summary))
     }
 
     /// Returns the degradations if they must be written to the store.
     pub(super) fn take_unsent(&mut self) -> Option<Vec<NodeCondition>> {
-        let whole = self.whole.as_ref().filter(|_| self.is_separate)?;
+        let whole = self.whole.as_ref()?;
         let degradations = whole.conditions.iter().filter(|condition| !is_watched(condition));
         if self.sent.as_ref().is_some_and(|sent| sent.iter().eq(degradations.clone())) {
             return None;
@@ -70,28 +68,21 @@ mod tests {
     fn a_degradation_does_not_change_the_summary_and_is_sent_once() {
         let mut health = OwnHealth::default();
         assert_eq!(health.take_unsent(), None);
-        health.set(summary(&[true]), true);
+        health.set(summary(&[true]));
         let watched = health.summary();
         assert_eq!(health.take_unsent(), Some(Vec::new()), "the previous agent's record must be removed");
-        health.set(summary(&[true, false]), true);
+        health.set(summary(&[true, false]));
         assert_eq!((health.summary(), health.take_unsent()), (watched, Some(vec![condition(false)])));
-        health.set(summary(&[false]), true);
+        health.set(summary(&[false]));
         assert_eq!(health.take_unsent(), None);
         health.forget_sent();
         assert_eq!(health.take_unsent(), Some(vec![condition(false)]));
     }
 
     #[test]
-    fn the_summary_stays_whole_if_the_store_has_no_place_for_degradations() {
-        let mut health = OwnHealth::default();
-        health.set(summary(&[true, false]), false);
-        assert_eq!((health.summary(), health.take_unsent()), (Some(Box::new(summary(&[true, false]))), None));
-    }
-
-    #[test]
     fn the_summary_is_whole_while_the_store_refuses_degradations() {
         let mut health = OwnHealth { is_refused: true, ..OwnHealth::default() };
-        health.set(summary(&[false]), true);
+        health.set(summary(&[false]));
         assert_eq!(health.summary(), Some(Box::new(summary(&[false]))));
         assert_eq!(health.take_unsent(), Some(vec![condition(false)]), "the store may accept them later");
     }

@@ -254,7 +254,7 @@ impl ClusterSync {
 
     /// Sets this node's health. The next reconciliation publishes it, unless the store already has the same value.
     pub(crate) fn set_health(&mut self, health: HealthSummary) {
-        self.health.set(health, self.backend.stores_degradations());
+        self.health.set(health);
         self.republish_node();
     }
 

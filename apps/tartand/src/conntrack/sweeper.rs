@@ -271,7 +271,7 @@ impl Sweeper {
         mac.inspect(|mac| self.owners.record(pod.pod, *mac, &pod.addresses));
         // `since_ms` is 0 if the other node runs an older release that does not publish it.
         let cutoff = (since_ms > 0 && !has_moved).then_some(cutoff);
-        for address in pod.addresses {
+        for address in pod.addresses.iter().copied() {
             self.hand_over(address, cutoff);
             self.suspects.extend(contains(own, address).then_some(address));
         }

@@ -39,8 +39,7 @@ pub(super) fn find(kernel: &mut impl NodeKernel, world: &World, rows: &Reconcile
         |prefix: Cidr| routes(rows.observed().rows.iter()).filter(move |route| route.dst == prefix);
     let mut peers = BTreeSet::new();
     let mut found: BTreeMap<Option<RouteMatch>, (&Node, Cidr, BTreeSet<Cidr>)> = BTreeMap::new();
-    let pods = world.workloads.remote_endpoints(&world.networks, &world.ipam).flat_map(|pod| pod.addresses);
-    let pods: BTreeSet<IpAddr> = pods.take(MAX_PODS).collect();
+    let pods = pod_addresses(world);
     let borrowed = world.ipam.blocks().filter(|(_, block, _)| block.size() == 1);
     let borrowed: BTreeSet<IpAddr> = borrowed.map(|(_, block, _)| block.first()).collect();
     for peer in world.peers.iter().take(MAX_PEERS) {
@@ -91,6 +90,22 @@ pub(super) fn find(kernel: &mut impl NodeKernel, world: &World, rows: &Reconcile
         (message, cuts)
     });
     OtherRoutes { messages: messages.collect(), peers }
+}
+
+/// Returns a sample of the addresses of remote pods. If the pods are unknown, it is spread evenly over the peers' blocks.
+fn pod_addresses(world: &World) -> BTreeSet<IpAddr> {
+    if world.tracks_remote_pods() {
+        let pods = world.workloads.remote_endpoints(&world.networks, &world.ipam);
+        return pods.flat_map(|pod| pod.addresses.to_vec()).take(MAX_PODS).collect();
+    }
+    let blocks_of = |peer: &Node| {
+        let blocks = world.networks.iter().flat_map(|network| world.ipam.blocks_of(&network.name, &peer.id));
+        Vec::from_iter(blocks)
+    };
+    let blocks: Vec<Cidr> = world.peers.iter().take(MAX_PEERS).flat_map(blocks_of).collect();
+    let each = (MAX_PODS / blocks.len().max(1)).max(2) as u128;
+    let sample = |block: Cidr| (0..each).filter_map(move |at| block.nth(at * (block.size() / each).max(1)));
+    blocks.into_iter().flat_map(sample).collect()
 }
 
 /// Returns a route's destination if it is more specific than the block.

@@ -60,7 +60,8 @@ impl Handovers {
         new: &mut PublishedEndpoint,
         world: &World,
     ) {
-        if node == world.local.id() || !world.local.in_sync() {
+        // Pods that were listed for a command are not new.
+        if node == world.local.id() || !world.local.in_sync() || !world.tracks_remote_pods() {
             return;
         }
         let known = world.workloads.published_at(&node, key).filter(|known| known.addresses == new.addresses);

@@ -98,7 +98,7 @@ fn choose(world: &World, network: &Network, (purpose, candidates): &Want) -> Opt
         spare.into_iter().find(is_free).map(|address| (address, lender))
     };
     let for_pods = |(block, lender): (Cidr, NodeId)| {
-        let pods = world.workloads.published_by(&lender).flat_map(|(_, pod)| &pod.addresses);
+        let pods = world.workloads.published_by(&lender).flat_map(|(_, pod)| pod.addresses.iter());
         let of_node = loans.of_peer(&lender).into_iter().flat_map(|lender| &lender.node_addresses);
         let used: BTreeSet<&IpAddr> = pods.chain(of_node).collect();
         let mut addresses = pod_addresses(block).take(MAX_SEARCH);

@@ -39,7 +39,7 @@ pub(crate) fn local_endpoint(
     let network = inputs.networks.get(&endpoint.network).filter(|network| network.policy)?;
     let object = inputs.workloads.local_pod(&endpoint.pod, endpoint.uid.as_deref());
     let labels = inputs.workloads.labels_of(endpoint);
-    let built = build_endpoint(&endpoint.pod, object, labels, &endpoint.addresses, true);
+    let built = build_endpoint(&endpoint.pod, object, labels, endpoint.addresses.as_slice().into(), true);
     let has_proxy = network.service_mesh && policy.proxies().is_answered(key) && has_proxy(&built.labels);
     Some(Endpoint { has_proxy, ..built })
 }
@@ -55,7 +55,7 @@ pub(crate) fn remote_endpoint(
     let network = inputs.networks.get(remote.network).filter(|network| network.policy)?;
     let (ports, service_account) = (remote.ports.to_vec(), remote.service_account.cloned());
     let object = PodObject { ports, service_account, ..PodObject::default() };
-    let built = build_endpoint(remote.pod, Some(&object), remote.labels.clone(), &remote.addresses, false);
+    let built = build_endpoint(remote.pod, Some(&object), remote.labels.clone(), remote.addresses, false);
     // Only the pod's own node knows whether its agent answers the proxy, and that node has the final verdict.
     let has_proxy = network.service_mesh && has_proxy(&built.labels);
     Some(Endpoint { has_proxy, ..built })
@@ -87,7 +87,7 @@ fn build_endpoint(
     pod: &PodName,
     object: Option<&PodObject>,
     labels: Arc<Labels>,
-    addresses: &[IpAddr],
+    addresses: Arc<[IpAddr]>,
     local: bool,
 ) -> Endpoint {
     Endpoint {
@@ -95,7 +95,7 @@ fn build_endpoint(
         name: pod.name.clone(),
         labels,
         account: object.and_then(|object| object.service_account.clone()),
-        addresses: addresses.to_vec(),
+        addresses,
         ports: object.into_iter().flat_map(|object| &object.ports).map(named_port).collect(),
         local,
         profiles: None,

@@ -123,7 +123,7 @@ pub(crate) fn enforcing_hosts(
     let mut enforcing = BTreeMap::new();
     for (name, hosts) in by_node {
         let mut addresses: BTreeSet<IpAddr> =
-            hosts.iter().flat_map(|(_, host)| &host.endpoint.addresses).copied().collect();
+            hosts.iter().flat_map(|(_, host)| host.endpoint.addresses.iter()).copied().collect();
         let node = nodes.get(name);
         // A host endpoint applies to its whole interface, even if it lists the addresses of only one family.
         addresses.extend(node.into_iter().flat_map(Node::all_addresses));

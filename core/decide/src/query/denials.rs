@@ -324,8 +324,7 @@ fn end_at(world: &World, address: IpAddr) -> End {
 
 fn address_owners(world: &World) -> AddressOwners<'_> {
     let others = world.workloads.remote_endpoints(&world.networks, &world.ipam).flat_map(|remote| {
-        let pod = remote.pod;
-        remote.addresses.into_iter().map(move |address| (address, (pod, None)))
+        Vec::from_iter(remote.addresses.iter().map(|address| (*address, (remote.pod, None))))
     });
     let own = world
         .workloads

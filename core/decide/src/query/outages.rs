@@ -185,7 +185,7 @@ impl NetworkChange<'_> {
             .filter(|pod| *pod.network == new.name);
         let pods: Vec<(&PodName, Vec<_>)> = local
             .map(|pod| (&pod.pod, pod.addresses.clone()))
-            .chain(remote.map(|pod| (pod.pod, pod.addresses)))
+            .chain(remote.map(|pod| (pod.pod, pod.addresses.to_vec())))
             .collect();
         let is_removed = |address| {
             paths::pool_containing(old, address).is_some() && paths::pool_containing(new, address).is_none()

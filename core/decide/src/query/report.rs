@@ -180,7 +180,7 @@ pub fn report_all_endpoints(world: &World) -> Vec<ClusterEndpointRow> {
             labels: label_texts(remote.labels),
             container: remote.key.container.clone(),
             interface: remote.key.interface.clone(),
-            addresses: remote.addresses,
+            addresses: remote.addresses.to_vec(),
         });
     sorted(local.chain(remote).collect(), |row: &ClusterEndpointRow| row.pod.clone())
 }

@@ -112,7 +112,7 @@ fn addresses_of_pod(world: &World, pod: &PodName) -> Vec<IpAddr> {
     let own = own.filter(|endpoint| endpoint.pod == *pod).flat_map(|endpoint| endpoint.addresses.clone());
     let others =
         world.workloads.remote_endpoints(&world.networks, &world.ipam).filter(|remote| remote.pod == pod);
-    let mut all: Vec<IpAddr> = own.chain(others.flat_map(|remote| remote.addresses)).collect();
+    let mut all: Vec<IpAddr> = own.chain(others.flat_map(|remote| remote.addresses.to_vec())).collect();
     if pod.namespace.as_str() == NAMESPACE {
         let named = dns::addresses_named(world, pod.name.as_str(), None).into_values().flatten();
         let more: Vec<IpAddr> = named.filter(|address| !all.contains(address)).collect();

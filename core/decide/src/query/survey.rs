@@ -41,7 +41,7 @@ fn all_parties(world: &World) -> Vec<Party> {
     let others = world
         .workloads
         .remote_endpoints(&world.networks, &world.ipam)
-        .map(|remote| (remote.pod, remote.network, remote.addresses));
+        .map(|remote| (remote.pod, remote.network, remote.addresses.to_vec()));
     let pods = own.chain(others).filter(|(_, network, _)| world.networks.has_policy(network));
     let pods = pods.map(|(pod, _, addresses)| (pod.to_string(), None, addresses));
     let names: BTreeMap<NodeId, String> =

@@ -191,7 +191,7 @@ pub(crate) fn snapshot(world: &World) -> TopologySnapshot {
     let others = world
         .workloads
         .remote_endpoints(&world.networks, &world.ipam)
-        .map(|remote| (remote.node, remote.network, remote.addresses));
+        .map(|remote| (remote.node, remote.network, remote.addresses.to_vec()));
     let pods = own.chain(others).flat_map(|(node, network, addresses)| {
         let has_policy_to_node = world.networks.get(network).is_some_and(Network::has_policy_to_node);
         addresses.into_iter().map(move |address| (address, (node, has_policy_to_node)))

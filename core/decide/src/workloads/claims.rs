@@ -30,7 +30,7 @@ impl Claimed {
     pub(crate) fn published(published: &PublishedEndpoint) -> Option<Claimed> {
         // `u64::MAX` is reserved for a node's own MAC address, so that no pod can win it.
         let since_ms = published.since_ms.min(u64::MAX - 1);
-        Some(Claimed { mac: published.mac?, since_ms, addresses: published.addresses.clone() })
+        Some(Claimed { mac: published.mac?, since_ms, addresses: published.addresses.to_vec() })
     }
 
     /// Returns the claim of a local interface.

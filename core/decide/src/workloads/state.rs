@@ -46,7 +46,7 @@ pub struct RemoteEndpoint<'a> {
     pub pod: &'a PodName,
     pub network: &'a NetworkName,
     /// Contains at least one address.
-    pub addresses: Vec<IpAddr>,
+    pub addresses: Arc<[IpAddr]>,
     pub labels: &'a Arc<Labels>,
     pub ports: &'a [NamedPort],
     pub service_account: Option<&'a Name>,
@@ -251,7 +251,11 @@ impl Workloads {
                     && ipam.owner(network, &Cidr::host(**address)).is_none_or(|borrower| borrower == node)
             }
         };
-        let addresses: Vec<IpAddr> = addresses.iter().filter(is_entitled).copied().collect();
+        // The policy compiler keeps the list, so it shares the published one if it can.
+        let addresses: Arc<[IpAddr]> = match addresses.iter().all(|address| is_entitled(&address)) {
+            true => addresses.clone(),
+            false => addresses.iter().filter(is_entitled).copied().collect(),
+        };
         if addresses.is_empty() {
             return None;
         }

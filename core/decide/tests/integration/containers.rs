@@ -231,7 +231,7 @@ fn container_names_and_aliases_resolve_across_nodes() {
         let published = PublishedEndpoint {
             pod: pod.parse().unwrap(),
             network: "default".parse().unwrap(),
-            addresses: vec![address.parse().unwrap()],
+            addresses: [address.parse().unwrap()].into(),
             labels: Arc::default(),
             ports: Arc::default(),
             service_account: None,

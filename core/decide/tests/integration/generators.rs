@@ -465,7 +465,7 @@ pub(crate) fn published_endpoint(n: u8, at: usize, address: u8) -> PublishedEndp
     PublishedEndpoint {
         pod: format!("default/p{n}").parse().unwrap(),
         network: name(at),
-        addresses: vec![block(at, 4, address % 4).nth(2).unwrap()],
+        addresses: [block(at, 4, address % 4).nth(2).unwrap()].into(),
         labels: Arc::new(labels("x")),
         ports: Arc::default(),
         service_account: None,

@@ -490,7 +490,7 @@ fn explain_reports_path_and_connectivity_problems() {
     let published = PublishedEndpoint {
         pod: "default/p2".parse().unwrap(),
         network: "default".parse().unwrap(),
-        addresses: vec!["10.244.2.5".parse().unwrap()],
+        addresses: ["10.244.2.5".parse().unwrap()].into(),
         labels: Arc::default(),
         ports: Arc::default(),
         service_account: None,

@@ -199,7 +199,7 @@ proptest! {
                     prop_assert!(!taken, "{remote:?}");
                     continue;
                 }
-                for address in &remote.addresses {
+                for address in remote.addresses.iter() {
                     let mut blocks = world.ipam.blocks();
                     let is_owned = blocks.any(|(network, block, owner)|
                         network == remote.network && *owner == remote.node && block.contains(*address));
@@ -230,8 +230,8 @@ proptest! {
                 let awaits_labels = attached.endpoint.container.as_ref().is_some_and(|it| it.awaits_labels);
                 world.networks.get(&attached.endpoint.network).is_some_and(|network| !(awaits_labels && network.policy))
             });
-            let addresses = world.workloads.published(&key(n)).map(|published| &published.addresses);
-            prop_assert_eq!(addresses, expected.map(|attached| &attached.endpoint.addresses));
+            let addresses = world.workloads.published(&key(n)).map(|published| &*published.addresses);
+            prop_assert_eq!(addresses, expected.map(|attached| attached.endpoint.addresses.as_slice()));
         }
     }
 

@@ -91,7 +91,7 @@ fn publish(world: &mut World, n: u8, pod: &str, entry: (&str, Mac, u64)) -> BTre
     let published = PublishedEndpoint {
         pod: format!("default/{pod}").parse().unwrap(),
         network: "default".parse().unwrap(),
-        addresses: vec![address.parse().unwrap()],
+        addresses: [address.parse().unwrap()].into(),
         labels: Arc::default(),
         ports: Arc::default(),
         service_account: None,

@@ -108,7 +108,7 @@ mod tests {
         PublishedEndpoint {
             pod: "shop/web".parse().unwrap(),
             network: "default".parse().unwrap(),
-            addresses: vec!["10.244.3.2".parse().unwrap()],
+            addresses: ["10.244.3.2".parse().unwrap()].into(),
             labels: Arc::new(labels),
             ports: [NamedPort { name: "http".into(), protocol: Default::default(), port: 8080 }].into(),
             service_account: "default".parse().ok(),

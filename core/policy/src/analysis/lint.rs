@@ -303,12 +303,13 @@ fn waypoint_blocked<K: Key>(engine: &Engine<K>, pod: &Endpoint, family: Family) 
     let pods = engine.pods_in(namespace, &Selector::All).into_iter().map(|(_, pod)| pod);
     let of_waypoint =
         pods.filter(|pod| waypoint::gateway_of(&pod.labels, namespace).as_ref() == Some(&gateway));
-    let blocked_by = of_waypoint.flat_map(|pod| &pod.addresses).filter(in_family).find_map(|client| {
-        let (port, client_port) = (HBONE, DEFAULT_CLIENT_PORT);
-        let flow = Flow { client: *client, server, protocol: TCP, port, client_port };
-        let explanation = engine.explain_side(&flow, Direction::Ingress);
-        explanation.decisive.filter(|_| explanation.verdict == Verdict::Deny)
-    })?;
+    let blocked_by =
+        of_waypoint.flat_map(|pod| pod.addresses.iter()).filter(in_family).find_map(|client| {
+            let (port, client_port) = (HBONE, DEFAULT_CLIENT_PORT);
+            let flow = Flow { client: *client, server, protocol: TCP, port, client_port };
+            let explanation = engine.explain_side(&flow, Direction::Ingress);
+            explanation.decisive.filter(|_| explanation.verdict == Verdict::Deny)
+        })?;
     let message = format!(
         "other pods connect to {} through the waypoint {gateway}, which is denied on port {HBONE}; allow that \
          port from the waypoint's pods",

@@ -183,7 +183,7 @@ impl OfflineCluster {
                 let changes_verdict = |sample: &IpAddr| {
                     book.set_endpoint(
                         &pod.name,
-                        Some(Endpoint { addresses: vec![*sample], ..endpoint.clone() }),
+                        Some(Endpoint { addresses: [*sample].into(), ..endpoint.clone() }),
                     );
                     book.settle();
                     let [client, server] =
@@ -270,7 +270,7 @@ impl OfflineCluster {
             has_proxy: has_proxy(&object.labels),
             labels: object.labels,
             account: object.service_account,
-            addresses: addresses.clone(),
+            addresses: addresses.clone().into(),
             ports: object.ports.into_iter().map(port).collect(),
             local: false,
             profiles: None,
@@ -325,7 +325,7 @@ impl OfflineCluster {
         let mut by_address = BTreeMap::new();
         for key in objects.iter().filter_map(single).collect::<BTreeSet<String>>() {
             let host = self.book.engine().endpoint(&key).into_iter();
-            for address in host.flat_map(|host| &host.addresses) {
+            for address in host.flat_map(|host| host.addresses.iter()) {
                 by_address.entry(*address).or_insert_with(|| Some(key.clone()));
             }
         }

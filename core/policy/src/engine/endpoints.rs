@@ -26,7 +26,7 @@ impl<K: Key> Engine<K> {
         let same_ports = before.map(|old| &old.ports) == endpoint.as_ref().map(|new| &new.ports);
         let was_host = before.is_some_and(Endpoint::is_host);
         let set = endpoint.as_ref().filter(|new| new.is_host()).map(as_network_set);
-        let addresses = before.into_iter().chain(&endpoint).flat_map(|endpoint| &endpoint.addresses);
+        let addresses = before.into_iter().chain(&endpoint).flat_map(|endpoint| endpoint.addresses.iter());
         let remote_before: BTreeMap<IpAddr, [Option<IdentityId>; 2]> =
             addresses.map(|address| (*address, self.remote_identities(*address))).collect();
         let mut matches_own = slot.is_some_and(|slot| self.matches_own_conditions(slot));
@@ -96,7 +96,7 @@ impl<K: Key> Engine<K> {
     }
 
     pub(super) fn addresses(&self, slot: Slot) -> Vec<IpAddr> {
-        self.endpoints.get(slot).map(|entry| entry.endpoint.addresses.clone()).unwrap_or_default()
+        self.endpoints.get(slot).map(|entry| entry.endpoint.addresses.clone()).unwrap_or_default().to_vec()
     }
 
     /// Returns the pods that have an address in these ranges.
@@ -176,7 +176,7 @@ impl<K: Key> Engine<K> {
             *number += 1;
             port_names_changed |= *number == 1;
         }
-        for address in &endpoint.addresses {
+        for address in endpoint.addresses.iter() {
             let slots = self.by_address.entry(*address).or_insert_with(|| Vec::with_capacity(1));
             if let Err(at) = slots.binary_search(&slot) {
                 slots.insert(at, slot);
@@ -214,7 +214,7 @@ impl<K: Key> Engine<K> {
                 self.by_namespace.remove(&namespace);
             }
         }
-        for address in addresses {
+        for address in addresses.iter().copied() {
             if let Entry::Occupied(mut slots) = self.by_address.entry(address) {
                 if let Ok(at) = slots.get().binary_search(&slot) {
                     slots.get_mut().remove(at);

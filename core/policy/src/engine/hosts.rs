@@ -184,7 +184,7 @@ impl<K: Key> Engine<K> {
             let slots = self.index.find(selector).into_iter().flat_map(|id| self.index.matched(id));
             let entries = slots.filter_map(|slot| self.endpoints.get(slot));
             let pods = entries.map(|entry| &entry.endpoint).filter(|endpoint| !endpoint.is_host());
-            let pods = AddressRanges::of(pods.flat_map(|pod| &pod.addresses).copied().map(Cidr::host));
+            let pods = AddressRanges::of(pods.flat_map(|pod| pod.addresses.iter()).copied().map(Cidr::host));
             let sets = if remote.pods_only { AddressRanges::default() } else { self.sets.matched(selector) };
             AddressRanges::union([&pods, &sets])
         };

@@ -148,7 +148,8 @@ impl<K: Key> Engine<K> {
             slots.extend(&self.local);
         } else if peer_set.has_cidr_entries() {
             let needs_entry = |slot: &&Slot| {
-                let addresses = self.endpoints.get(**slot).into_iter().flat_map(|it| &it.endpoint.addresses);
+                let addresses =
+                    self.endpoints.get(**slot).into_iter().flat_map(|it| it.endpoint.addresses.iter());
                 addresses.copied().any(|address| peer_set.needs_cidr_entry(address))
             };
             slots.extend(self.local.iter().filter(needs_entry));

@@ -148,7 +148,7 @@ impl<K: Key> Engine<K> {
             name: account.name.clone(),
             labels: Arc::default(),
             account: Some(account.name.clone()),
-            addresses: Vec::new(),
+            addresses: Arc::default(),
             ports: Arc::default(),
             local: false,
             profiles: None,

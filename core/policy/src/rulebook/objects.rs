@@ -36,7 +36,7 @@ pub fn host_endpoint(
         name: object.node.clone(),
         labels: Arc::new(labels.clone()),
         account: None,
-        addresses: addresses.to_vec(),
+        addresses: addresses.into(),
         ports: ports.collect(),
         local: is_local,
         profiles: Some(object.profiles.clone()),

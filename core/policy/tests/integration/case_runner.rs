@@ -113,7 +113,7 @@ impl CaseRunner {
             name: name.parse().unwrap(),
             labels: Arc::new(valid_labels(self.pods.get(pod).unwrap())),
             account: object.and_then(|object| object.service_account.clone()),
-            addresses: vec![address(self.family, pod)],
+            addresses: [address(self.family, pod)].into(),
             ports: ports.into(),
             local: true,
             profiles: None,

@@ -197,7 +197,7 @@ fn pod(app: &str, address: &str, local: bool) -> Endpoint {
         name: app.parse().unwrap(),
         labels: Arc::new(valid_labels(&[("app".to_owned(), app.to_owned())].into())),
         account: None,
-        addresses: vec![address.parse().unwrap()],
+        addresses: [address.parse().unwrap()].into(),
         ports: Arc::default(),
         local,
         profiles: None,

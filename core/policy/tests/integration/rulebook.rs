@@ -67,7 +67,7 @@ fn pod(app: &str, address: &str, local: bool) -> Endpoint {
         name: name(app),
         labels: Arc::new(valid_labels(&[("app".to_owned(), app.to_owned())].into())),
         account: None,
-        addresses: vec![at(address)],
+        addresses: [at(address)].into(),
         ports: [NamedPort { name: "web".into(), protocol: TCP, port: 8080 }].into(),
         local,
         profiles: None,

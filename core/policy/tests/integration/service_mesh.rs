@@ -32,7 +32,7 @@ fn pod(name: &str, address: &str, labels: &[(&str, &str)]) -> Endpoint {
         name: name.parse().unwrap(),
         labels: Arc::new(valid_labels(&own)),
         account: name.parse().ok(),
-        addresses: vec![address.parse().unwrap()],
+        addresses: [address.parse().unwrap()].into(),
         ports: [NamedPort { name: "http".into(), protocol: 6, port: 8080 }].into(),
         local: true,
         profiles: None,

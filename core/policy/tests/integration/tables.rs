@@ -63,7 +63,7 @@ impl Tables {
                 self.local_identities.remove(&key);
             }
             let endpoint = engine.endpoint(endpoint_key).filter(|endpoint| endpoint.local);
-            let addresses = endpoint.map(|endpoint| endpoint.addresses.clone());
+            let addresses = endpoint.map(|endpoint| endpoint.addresses.to_vec());
             if matches!(endpoint_key, EndpointKey::Host(_)) {
                 let host =
                     addresses.map(|addresses| (addresses, engine.host_identities(endpoint_key).to_vec()));
@@ -220,7 +220,7 @@ fn endpoint(pod: &reference::Pod, node: Option<&NodeName>) -> Endpoint {
         name: pod.name.name.clone(),
         labels: Arc::new(valid_labels(&pod.labels)),
         account: pod.account.clone(),
-        addresses: pod.addresses.clone(),
+        addresses: pod.addresses.clone().into(),
         ports: ports.collect(),
         local: node.is_none_or(|node| *node == pod.node),
         profiles: None,

@@ -14,6 +14,8 @@ use crate::{DropReason, Moment};
 const MAX_ASKED: usize = 4;
 /// Through how many nodes a handshake goes as long as none is known to reach the peer.
 const MAX_HANDSHAKES: usize = 2;
+/// The number of unanswered rounds of probes in which only the best relays are tried.
+const BEST_ROUNDS: u32 = 4;
 
 impl Engine {
     /// The way of datagrams to a peer.
@@ -38,7 +40,7 @@ impl Engine {
             let way = self.through(relay, peer);
             (relay.id, way, datagram_limit(self.settings.mtu, way.to))
         };
-        let relays = self.relays(peer).into_iter().take(MAX_ASKED).map(ask).collect();
+        let relays = self.relays_to_ask(peer, MAX_ASKED).into_iter().map(ask).collect();
         let Some(peer) = self.peers.get_mut(at) else { return };
         for (to, datagram) in peer.ask_through(relays, now) {
             self.outbox.push(to, 0, &datagram);
@@ -59,7 +61,7 @@ impl Engine {
         }
         let known = self.detour(peer);
         let most = if known.is_some() { 0 } else { MAX_HANDSHAKES };
-        let others = self.relays(peer).into_iter().take(most).map(|relay| self.through(relay, peer));
+        let others = self.relays_to_ask(peer, most).into_iter().map(|relay| self.through(relay, peer));
         let ways: Vec<Way> = known.into_iter().chain(others).collect();
         for way in ways {
             let mut whole = vec![0; way.overhead() + datagram.len()];
@@ -96,6 +98,22 @@ impl Engine {
         };
         let next = self.peers.get(next).filter(|_| next != from)?;
         (node_number(&next.id) != header.source).then(|| next.straight().to)
+    }
+
+    /// Returns up to `count` relays to try. In a large cluster, nodes do not publish the peers that they cannot reach
+    /// at all, so the best candidates may all be cut off too. After some rounds, half of the result therefore rotates
+    /// through the other candidates.
+    fn relays_to_ask(&self, peer: &Peer, count: usize) -> Vec<&Peer> {
+        let (mut relays, rounds) = (self.relays(peer), peer.path.lost());
+        if let Some(others) =
+            relays.get_mut(count / 2..).filter(|others| others.len() > count / 2 && rounds > BEST_ROUNDS)
+        {
+            // Each node starts at another position.
+            let offset = (self.number as usize).wrapping_add(rounds as usize * (count / 2));
+            others.rotate_left(offset % others.len());
+        }
+        relays.truncate(count);
+        relays
     }
 
     /// The nodes that may reach a peer: first those that have not published otherwise, and of them the nearest.

@@ -144,6 +144,17 @@ fn nodes_that_say_that_they_do_not_reach_a_peer_are_asked_last() {
 }
 
 #[test]
+fn the_only_relay_is_found_although_no_node_publishes_its_failures() {
+    for (relay, is_sealed) in [(1, false), (8, true), (14, false)] {
+        let cuts: Vec<_> = (0..15).filter(|at| *at != relay).map(|at| (at, 15)).collect();
+        let mut net = Net::new(16, &cuts, is_sealed);
+        net.configure(|_, _, peer| peer.unreachable = Some(Vec::new()));
+        net.run_until(60 * SECOND, |net| net.relay(0, 15).is_some() && net.relay(15, 0).is_some());
+        assert_eq!((exchange(&mut net, SECOND / 10).0, net.relay(15, 0)), (0, Some(relay)));
+    }
+}
+
+#[test]
 fn nothing_is_passed_on_where_it_is_not_wanted_or_not_known() {
     for is_known in [false, true] {
         let mut net = Net::new(3, &[(0, 2)], false);

@@ -116,7 +116,7 @@ fn publish(client: &KubeClient, number: u32, owner: &KubeNode) -> Result<()> {
             pod,
             network: "default".parse()?,
             // The first two are the node's.
-            addresses: vec![range.nth(u128::from(place) + 2).context("a range without room")?],
+            addresses: [range.nth(u128::from(place) + 2).context("a range without room")?].into(),
             labels: read.labels,
             ports: read.ports.into(),
             service_account: read.service_account,

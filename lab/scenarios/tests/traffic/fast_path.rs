@@ -1,13 +1,17 @@
 //! Compares the fast path with the kernel's path, and with stand-ins for the data paths of other products.
 
+use std::time::Duration;
+
 use tartan_model::Family;
 use tartan_scenarios::policies::apply;
-use tartan_scenarios::way::Metric;
+use tartan_scenarios::way::{CONNECTIONS, Metric};
 use tartan_scenarios::{Lab, figures, lock, programs};
 
-use crate::hand::Hand;
+use crate::hand::{Hand, VXLAN_PORT};
+use crate::product_rules::{Rules, SERVICES};
 use crate::{ROUNDS, measure, median, pods, print, series};
 
+const NODES: [&str; 2] = ["n1", "n2"];
 /// Isolates all pods, and allows them to reach each other.
 const POLICY: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: pods}, \
                       spec: {podSelector: {}, ingress: [{from: [{podSelector: {}}]}]}}";
@@ -20,9 +24,10 @@ fn compare() {
         "The fast path",
         &format!(
             "Traffic between pods on two nodes over an IPv4 underlay, relative to IPv4 traffic between the hosts in the same round \
-             (median of {ROUNDS} rounds). Tartan has default settings, and a policy isolates the pods. The stand-ins are manually \
-             configured data paths without policy, NAT or anti-spoofing, not the products themselves: VXLAN as in flannel, routes \
-             with conntrack as in Calico, and a BPF tunnel in the style of Cilium. Routes are measured with IPv4 only."
+             (median of {ROUNDS} rounds). Tartan has default settings, and a policy isolates the pods. The stand-ins are not the \
+             products. Those for Canal and Calico have the product's data path, conntrack, and a model of its iptables rules with \
+             one policy. Their nodes and Tartan's have kube-proxy's rules for {SERVICES} Services. The bare stand-ins have no rules, \
+             no conntrack and no anti-spoofing. Routes are measured with IPv4 only. The CPU time per GB is that of the whole machine."
         ),
     );
     for (family, word) in [(Family::Ipv4, "ipv4"), (Family::Ipv6, "ipv6")] {
@@ -32,33 +37,58 @@ fn compare() {
                 &[&["--nodes", "2", "--pods", "1", "--family", word, "--underlay", "ipv4"], flags].concat(),
             );
             apply(&lab, POLICY);
+            NODES.iter().for_each(|node| Rules::new(family).with_kube_proxy().install(&lab.netns_name(node)));
             lab
         };
         let [on, again] = ["bench-on", "bench-again"].map(|name| up(name, &["--preset", "canal"]));
         let off = up("bench-off", &["--preset", "canal", "--set", "fastPath=off"]);
-        let overlay = Hand::overlay(&on, Family::Ipv4, family);
+        let calico_rules = |pool| Rules::new(family).with_calico(pool).with_kube_proxy();
+        let canal = |lab| {
+            let rules = |pool, block| calico_rules(pool).with_flannel(pool, block);
+            Hand::overlay(lab, Family::Ipv4, family).with_rules(rules)
+        };
+        let spare =
+            ["bench-vxlan", "bench-bare"].map(|name| Lab::beside(name, &["--nodes", "1", "--pods", "0"]));
+        let bare = Hand::overlay(&spare[1], Family::Ipv4, family);
+        let calico_vxlan = Hand::overlay(&spare[0], Family::Ipv4, family)
+            .with_rules(|pool, _| calico_rules(pool).with_untracked_port(VXLAN_PORT));
         let mut all = vec![
-            series("Host to host", overlay.line()),
+            series("Host to host", bare.line()),
             series("Tartan, canal", pods(&on)),
             series("Tartan, canal, fast path off", pods(&off)),
-            series("Stand-in: VXLAN", overlay.pods()),
-            series("Stand-in: BPF tunnel", Hand::bpf_tunnel(&off, family).pods()),
+            series("Stand-in: Canal", canal(&on).pods()),
+            series("Stand-in: Calico, VXLAN", calico_vxlan.pods()),
+            series("Stand-in: bare VXLAN", bare.pods()),
+            series("Stand-in: bare BPF tunnel", Hand::bpf_tunnel(&off, family).pods()),
         ];
         let calico = (family == Family::Ipv4).then(|| up("bench-direct", &["--preset", "calico"]));
         if let Some(calico) = &calico {
-            all.push(series("Tartan, calico", pods(calico)));
-            all.push(series(
-                "Stand-in: routes with conntrack",
-                Hand::direct(calico, family).with_conntrack().pods(),
-            ));
+            let routes = Hand::direct(calico, family).with_rules(|pool, _| calico_rules(pool));
+            all.extend([
+                series("Tartan, calico", pods(calico)),
+                series("Stand-in: Calico, routes", routes.pods()),
+            ]);
         }
         all.push(series("A/A control: Tartan, canal", pods(&again)));
-        all.push(series("A/A control: VXLAN", Hand::overlay(&again, Family::Ipv4, family).pods()));
+        all.push(series("A/A control: Canal", canal(&again).pods()));
         measure(&mut all);
         assert!(on.status("n1")["fast_path"]["hits"].as_u64() > Some(0), "the fast path was not used");
         print(&format!("{word} pods"), &all);
+        print_agent_time(&on);
     }
     println!("BENCH-END");
+}
+
+/// Prints the CPU time that the agents use for each short connection. They run on other cores, so the tables omit it.
+fn print_agent_time(lab: &Lab) {
+    let used = || NODES.iter().map(|node| figures::cpu(lab.agent(node))).sum::<Duration>();
+    let (way, before) = (pods(lab), used());
+    let connection = median((0..ROUNDS).map(|_| way.measure(Metric::ShortConnection)).collect());
+    NODES.iter().for_each(|node| lab.wait_until_at_rest(node));
+    let agents = (used() - before).as_secs_f64() * 1e6 / (ROUNDS * CONNECTIONS) as f64;
+    println!(
+        "For its flow log, each connection of {connection:.0} µs costs the two agents of \"Tartan, canal\" another {agents:.0} µs of CPU time.\n"
+    );
 }
 
 /// Compares this build with the programs in the folder `TARTAN_BENCH_BASELINE`.

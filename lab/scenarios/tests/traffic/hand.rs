@@ -13,8 +13,11 @@ use tartan_scenarios::Lab;
 
 use tartan_scenarios::way::Way;
 
+use crate::product_rules::Rules;
+
 /// The numbers of the hosts on the wire: behind all nodes.
 const FIRST: u32 = 200;
+pub(crate) const VXLAN_PORT: u16 = 4790;
 /// Bytes of the largest packet on the wire.
 const MTU: u32 = 1500;
 
@@ -54,10 +57,12 @@ impl Hand {
         hand
     }
 
-    /// Makes both hosts track connections.
-    pub(crate) fn with_conntrack(self) -> Hand {
-        let rules = "table inet tracked { chain forward { type filter hook forward priority 0; ct state established accept; }; }\n";
-        self.hosts.iter().for_each(|host| drop(inside(&host.netns, &["nft", "-f", "-"], rules)));
+    /// Installs iptables rules on both hosts. `rules` receives the pool of all pods and the host's block.
+    pub(crate) fn with_rules(self, rules: impl Fn(Cidr, Cidr) -> Rules) -> Hand {
+        let pool = if self.family == Family::Ipv4 { "10.99.0.0/16" } else { "fd00:99::/48" };
+        for host in &self.hosts {
+            rules(pool.parse().expect("a pool"), host.block(self.family)).install(&host.netns);
+        }
         self
     }
 
@@ -68,7 +73,7 @@ impl Hand {
         for (host, peer) in hand.pairs() {
             ip(
                 &host.netns,
-                &format!("link add vx mtu {mtu} up type vxlan external dstport 4790 nolearning\n"),
+                &format!("link add vx mtu {mtu} up type vxlan external dstport {VXLAN_PORT} nolearning\n"),
             );
             hand.lead(host, "dev vx", peer, mtu);
             let read =
@@ -152,7 +157,7 @@ impl Hand {
         ip(
             &host.netns,
             &format!(
-                "link add vx type vxlan id 77 dstport 4790 local {} nolearning\n\
+                "link add vx type vxlan id 77 dstport {VXLAN_PORT} local {} nolearning\n\
                  link set vx address {} mtu {} up\naddress add {own} dev vx\n\
                  neighbor replace {hop} lladdr {} dev vx nud permanent\n",
                 host.address,
@@ -223,7 +228,7 @@ pub(crate) fn ip(netns: &str, lines: &str) {
     inside(netns, &["ip", "-batch", "-"], lines);
 }
 
-fn inside(netns: &str, command: &[&str], input: &str) -> String {
+pub(crate) fn inside(netns: &str, command: &[&str], input: &str) -> String {
     let mut child = Command::new("ip")
         .args(["netns", "exec", netns])
         .args(command)

@@ -9,6 +9,7 @@
 
 mod fast_path;
 mod hand;
+mod product_rules;
 mod sleeve;
 
 use tartan_model::Family;

@@ -41,7 +41,7 @@ impl State {
         match command {
             ClusterCommand::PublishNode(published) => self.put(Update::Node(node, Some(published))),
             ClusterCommand::PublishDegradations(conditions) => {
-                drop(self.degradations.insert(node, conditions))
+                drop(self.degradations.insert(node, Some(conditions)))
             }
             ClusterCommand::PublishEndpoint(key, endpoint) => {
                 self.put(Update::Endpoint(node, key, Some(endpoint)));

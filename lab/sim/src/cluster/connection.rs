@@ -47,15 +47,11 @@ impl ClusterBackend for Connection {
         self.is_reachable().then(|| Members::from_iter(self.cluster.state().living()))
     }
 
-    fn stores_degradations(&self) -> bool {
-        true
-    }
-
     fn degradations(&self, nodes: Option<&[NodeId]>) -> Option<Degradations> {
         self.check_reachable().ok()?;
         let mut found = self.cluster.state().degradations.clone();
         found.retain(|node, conditions| {
-            !conditions.is_empty() && nodes.is_none_or(|nodes| nodes.contains(node))
+            !conditions.as_ref().is_some_and(Vec::is_empty) && nodes.is_none_or(|nodes| nodes.contains(node))
         });
         Some(found)
     }

@@ -9,7 +9,7 @@ use tartan_sim::{Simulation, TestAgent};
 use tartand::tunnel::{PeerStatus, TunnelEvent, TunnelStatus};
 
 const NETWORK: &str = "{apiVersion: tartan.dev/v1alpha1, kind: ClusterNetwork, metadata: {name: default}, \
-    spec: {pools: [{cidr: 10.64.0.0/13, blockSize: 24}], paths: [sleeve, vxlan]}}";
+    spec: {pools: [{cidr: 10.64.0.0/13, blockSize: 24}], paths: [sleeve, relay, vxlan]}}";
 
 /// The number of nodes that fail together.
 const RACK: usize = 40;
@@ -51,7 +51,7 @@ fn writes_in_a_minute(simulation: &mut Simulation) -> usize {
 
 #[test]
 fn health_is_written_only_when_it_changes_and_once_for_each_node_that_notices() {
-    for agents in [10, many()] {
+    for agents in [40, many()] {
         let mut simulation = start(agents);
         assert_eq!(simulation.agents[1].status().state, HealthState::Healthy);
         assert_eq!(writes_in_a_minute(&mut simulation), 0, "{agents} idle agents");

@@ -168,7 +168,7 @@ fn what_a_node_publishes_is_defined() {
     let endpoint = PublishedEndpoint {
         pod: "shop/web".parse().unwrap(),
         network: block.network.clone(),
-        addresses: vec!["10.244.3.2".parse().unwrap()],
+        addresses: ["10.244.3.2".parse().unwrap()].into(),
         labels: Arc::new(valid_labels(&labels)),
         ports: [NamedPort { name: "http".into(), protocol: Protocol::Tcp, port: 8080 }].into(),
         service_account: "default".parse().ok(),

@@ -101,7 +101,7 @@ pub(super) fn pods_of(mesh: &Mesh, node: NodeId) -> Vec<(NetworkName, IpAddr)> {
     let prefix = EntryKey::endpoints_of(node);
     let endpoints = mesh.records(&prefix).filter_map(|(_, value)| serde_json::from_slice(value).ok());
     let addresses = endpoints.flat_map(|PublishedEndpoint { network, addresses, .. }| {
-        addresses.into_iter().map(move |address| (network.clone(), address))
+        Vec::from_iter(addresses.iter().map(|address| (network.clone(), *address)))
     });
     addresses.collect()
 }

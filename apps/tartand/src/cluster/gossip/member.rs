@@ -24,10 +24,13 @@ use crate::cluster::gossip::backlog::Entry;
 use crate::cluster::gossip::blocks::{
     Pools, block_of, number_of, numbers_of, owner_of, pods_of, used_by, wanted_number,
 };
+use crate::cluster::gossip::degradations;
 use crate::cluster::gossip::files::Files;
 use crate::cluster::gossip::nat::{OwnNat, is_local};
 use crate::cluster::gossip::outage::Outage;
-use crate::cluster::{BarrierId, ClusterCommand, ClusterEvent, EventSink, LeaveDecision, Unconfirmed};
+use crate::cluster::{
+    BarrierId, ClusterCommand, ClusterEvent, Degradations, EventSink, LeaveDecision, Unconfirmed,
+};
 use crate::reply::{Reply, failure};
 use crate::state::unix_millis;
 
@@ -77,6 +80,7 @@ enum Waiting {
     Unused(Loan, Cidr, u16),
     Forget(LeaveResult, Reply<LeaveResult>),
     Barrier(Reply<Unconfirmed>),
+    Reports(Reply<Degradations>),
     Leave(Vec<ReleasedBlock>),
 }
 
@@ -215,7 +219,7 @@ impl Member {
     fn needs_disk(&self, step: &Step) -> bool {
         match step {
             Step::Output(Output::Answered { ticket, .. }) => {
-                !matches!(self.waiting.get(ticket), Some(Waiting::Barrier(_)))
+                !matches!(self.waiting.get(ticket), Some(Waiting::Barrier(_) | Waiting::Reports(_)))
             }
             // A block record must not be reported before a held-back answer that concerns the same block.
             Step::Output(Output::Record(key, _)) => {
@@ -335,8 +339,7 @@ impl Member {
                 }
             }
             ClusterCommand::Borrow(loan) => self.borrow(loan, now),
-            // In a mesh, degradations are part of the node's entry.
-            ClusterCommand::PublishDegradations(_) => {}
+            ClusterCommand::PublishDegradations(all) => self.handle(Input::Report(encode(&all)), now),
             ClusterCommand::Lend(loan, is_granted) => self.handle(Input::Lend { loan, is_granted }, now),
             ClusterCommand::Leave(decision) => self.leave(&decision, now),
         }
@@ -382,7 +385,7 @@ impl Member {
         let published =
             self.mesh.record(&key.to_string()).and_then(|value| serde_json::from_slice(value).ok());
         if let Some(PublishedEndpoint { network, addresses, .. }) = published {
-            for address in addresses {
+            for address in addresses.iter().copied() {
                 if let Some(number) = self.foreign_block_number(&network, address) {
                     self.handle(Input::Return { number, network: network.clone(), address }, now);
                 }
@@ -510,6 +513,18 @@ impl Member {
         self.handle(Input::Barrier { ticket }, now);
     }
 
+    /// Asks `nodes`, or all nodes, for their degradations.
+    pub(super) fn read_degradations(
+        &mut self,
+        nodes: Option<Vec<NodeId>>,
+        reply: Reply<Degradations>,
+        now: Moment,
+    ) {
+        let (nodes, ticket) =
+            (degradations::reporting(&self.mesh, nodes), self.ticket(Waiting::Reports(reply)));
+        self.handle(Input::AskReports { ticket, nodes }, now);
+    }
+
     /// Removes another node from the mesh, given its name or ID.
     pub(super) fn forget(
         &mut self,
@@ -574,6 +589,10 @@ impl Member {
             (Waiting::Barrier(reply), answer) => {
                 reply.send(answer.map(|_| Unconfirmed::default()).map_err(|refusal| refused(&refusal)));
             }
+            (Waiting::Reports(reply), Ok(Answer::Reports(reports))) => {
+                reply.send(Ok(degradations::parse(reports)))
+            }
+            (Waiting::Reports(_), _) => {}
             (Waiting::Leave(blocks), Ok(_)) => {
                 self.has_left = true;
                 self.report(ClusterEvent::Left(Ok(blocks)));

@@ -8,6 +8,7 @@ mod admission;
 mod backlog;
 mod blocks;
 mod copies;
+mod degradations;
 mod files;
 mod hello;
 mod joining;
@@ -178,6 +179,15 @@ impl ClusterBackend for GossipCluster {
         let is_alive = |it: &&MemberStatus| matches!(it.state, MemberState::Alive | MemberState::Suspect);
         let alive = status.members.iter().filter(is_alive).map(|member| member.node);
         Some(alive.chain([self.id]).collect())
+    }
+
+    fn degradations(&self, nodes: Option<&[NodeId]>) -> Option<super::Degradations> {
+        if nodes.is_some_and(<[NodeId]>::is_empty) {
+            return Some(super::Degradations::new());
+        }
+        let nodes = nodes.map(Vec::from);
+        self.ask_member(LOCAL_TIMEOUT, |member, reply| member.read_degradations(nodes, reply, thread::now()))
+            .ok()
     }
 
     fn is_reachable(&self) -> bool {

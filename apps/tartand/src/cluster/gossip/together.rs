@@ -13,7 +13,7 @@ use tartan_api::rpc::FailureCode;
 use tartan_api::verb::Action;
 use tartan_decide::{Claim, Update};
 use tartan_io_gossip::Sockets;
-use tartan_model::{Cidr, Code, NodeId};
+use tartan_model::{Cidr, Code, HealthSummary, NodeCondition, NodeId};
 use tartan_objects::object::{Object, ObjectKind, parse};
 use tartan_testkit::wait_until;
 use tempfile::TempDir;
@@ -87,8 +87,12 @@ impl Node {
         self.wait("that it is in a mesh", |event| {
             matches!(event, ClusterEvent::Lost(OwnEntry::Node)).then_some(())
         });
+        self.cluster.send(ClusterCommand::PublishNode(self.record()));
+    }
+
+    fn record(&self) -> tartan_model::Node {
         let node = json!({"id": self.id, "name": self.name, "addresses": ["127.0.0.1/8"], "mtu": 1500});
-        self.cluster.send(ClusterCommand::PublishNode(serde_json::from_value(node).unwrap()));
+        serde_json::from_value(node).unwrap()
     }
 
     /// Claims a block of the default network, and returns the block that the mesh grants.
@@ -259,4 +263,26 @@ fn multi_node_meshes_merge_only_with_leave_mine() {
     let n3 = start(3, &[]);
     wait_until("n3 is in the mesh of n1", TIMEOUT, || is_alive(&n1, &n3));
     [n1, n2, n3, n4].iter().for_each(|node| node.cluster.stop());
+}
+
+#[test]
+fn degradations_are_read_from_their_node_on_demand() {
+    let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let n1 = Node::start(1, &folders[0], "secret", &[]);
+    n1.publish();
+    let n2 = Node::start(2, &folders[1], "secret", &[&n1]);
+    n2.publish();
+    let read = || n1.cluster.degradations(Some(&[n2.id])).unwrap().remove(&n2.id);
+    assert_eq!(read(), None, "an older agent is not asked");
+
+    let mut node = n2.record();
+    node.health = Some(Box::new(HealthSummary { omits_degradations: true, ..HealthSummary::default() }));
+    n2.cluster.send(ClusterCommand::PublishNode(node));
+    wait_until("the health of n2 is unknown", TIMEOUT, || read() == Some(None));
+    // The report is too long for one datagram.
+    let conditions = vec![NodeCondition { message: "fault ".repeat(50), ..NodeCondition::default() }; 16];
+    n2.cluster.send(ClusterCommand::PublishDegradations(conditions.clone()));
+    wait_until("n1 reads the conditions", TIMEOUT, || read().flatten().as_ref() == Some(&conditions));
+    n2.cluster.send(ClusterCommand::PublishDegradations(Vec::new()));
+    wait_until("the conditions end", TIMEOUT, || read().is_none());
 }

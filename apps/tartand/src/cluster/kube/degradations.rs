@@ -39,7 +39,7 @@ pub(super) fn read(client: &KubeClient, nodes: Option<&[NodeId]>) -> Result<Degr
         None => client.list(&resource)?,
     };
     let parse = |Lease { metadata }| {
-        Some((metadata.node_id()?, serde_json::from_str(metadata.annotations.get(CONDITIONS)?).ok()?))
+        Some((metadata.node_id()?, serde_json::from_str(metadata.annotations.get(CONDITIONS)?).ok()))
     };
     Ok(leases.into_iter().filter_map(parse).collect())
 }

@@ -17,6 +17,7 @@ mod notices;
 mod object;
 mod own;
 mod reader;
+mod remote_pods;
 mod resources;
 mod services;
 mod twins;
@@ -29,6 +30,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 use std::thread;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use serde_json::Value;
@@ -55,6 +57,9 @@ use reader::SharedReader;
 use services::{Service, ServiceEndpoints};
 use twins::GroupMerger;
 use writer::{Write, Writer};
+
+/// Maximum time that a command waits for the list of other nodes' pods.
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns true for the network that may use the Nodes' `podCIDRs`. Kubernetes supports only one pod network.
 fn may_use_pod_cidrs(network: &NetworkName) -> bool {
@@ -150,8 +155,17 @@ impl ClusterBackend for KubeCluster {
         self.heartbeats.members(&self.client, nodes)
     }
 
-    fn stores_degradations(&self) -> bool {
-        true
+    fn load_remote_pods(&self) -> Result<(), Failure> {
+        let deadline = Instant::now() + LIST_TIMEOUT;
+        while !self.reader.lock().request_remote_pods() {
+            if !self.client.is_reachable() || Instant::now() >= deadline {
+                let message =
+                    "cannot list the pods of other nodes, because the API server does not answer; try again";
+                return Err(failure(FailureCode::Store, message));
+            }
+            thread::sleep(Duration::from_millis(5));
+        }
+        Ok(())
     }
 
     fn degradations(&self, nodes: Option<&[tartan_model::NodeId]>) -> Option<Degradations> {

@@ -252,6 +252,12 @@ impl Nodes {
         let all = id.zip(endpoints).map(|(id, endpoints)| Update::Endpoints(id, endpoints.published()));
         gone.into_iter().chain(all).collect()
     }
+
+    /// Returns the updates that remove the pods of all other nodes.
+    pub(super) fn forget_endpoints(&mut self) -> Vec<Update> {
+        let nodes = std::mem::take(&mut self.endpoints).into_values();
+        nodes.map(|node| Update::Endpoints(node, BTreeMap::new())).collect()
+    }
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Instant;
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -23,6 +24,7 @@ use crate::cluster::kube::load_balancer::Feed;
 use crate::cluster::kube::nodes::{AddressSources, Nodes, StateOutcome};
 use crate::cluster::kube::notices::Notice;
 use crate::cluster::kube::object::{ReadObject, Subject, read_object};
+use crate::cluster::kube::remote_pods::{self, RemotePods};
 use crate::cluster::kube::resources::Group;
 use crate::cluster::kube::services::{LocalServices, Service, ServiceEndpoints};
 use crate::cluster::kube::twins::GroupMerger;
@@ -37,6 +39,7 @@ use crate::node::Identity;
 const NODE: &str = "the Node of this machine";
 const NETWORKS: &str = "ClusterNetworks";
 const STATES: &str = "NodeStates";
+const OWN_ENDPOINTS: &str = "the NodeEndpoints of this node";
 const ENDPOINTS: &str = "NodeEndpoints";
 const BLOCKS: &str = "AddressBlocks";
 const FLANNEL: &str = "Nodes of flannel";
@@ -84,6 +87,7 @@ pub(super) struct Reader {
     flannel: Option<Vni>,
     /// True if a version of the network `default` enforces policies.
     has_policy: bool,
+    remote_pods: RemotePods,
     unmigrated_pods: UnmigratedPods,
     service_ranges: BTreeMap<String, Vec<Cidr>>,
     node: Option<Box<KubeNode>>,
@@ -129,6 +133,7 @@ impl SharedReader {
                 vni: None,
                 flannel: None,
                 has_policy: false,
+                remote_pods: RemotePods::default(),
                 unmigrated_pods: UnmigratedPods::default(),
                 service_ranges: BTreeMap::new(),
                 node: None,
@@ -152,7 +157,8 @@ impl SharedReader {
         let own_node = resources::nodes().with_field("metadata.name", &name);
         add(NODE, self.follow(NODE, own_node, Reader::take_node));
         add(STATES, self.follow(STATES, resources::node_states(), Reader::take_state));
-        add(ENDPOINTS, self.follow(ENDPOINTS, resources::node_endpoints(), Reader::take_endpoints));
+        let own_endpoints = resources::node_endpoints().with_field("metadata.name", &name);
+        add(OWN_ENDPOINTS, self.follow(OWN_ENDPOINTS, own_endpoints, Reader::take_own_endpoints));
         add(BLOCKS, self.follow(BLOCKS, resources::address_blocks(), Reader::take_block));
         add(API_SERVERS, self.follow(API_SERVERS, resources::api_servers(), Reader::take_api_servers));
         add(FLANNEL, self.follow(FLANNEL, resources::nodes_without_agent(), Reader::take_flannel));
@@ -214,16 +220,28 @@ impl SharedReader {
         take: fn(&mut Reader, &str, Option<T>),
     ) -> Follow {
         let reader = self.clone();
-        let read = |object: &RawValue| serde_json::from_str::<T>(object.get()).map_err(|it| it.to_string());
+        let report = move |event| reader.lock().take_parsed(part, event, take);
+        Box::new(move |client| client.watch(resource, parse::<T>, report))
+    }
+
+    /// Returns a function that starts a watch of all NodeEndpoints. The watch ends at its first event after the last use.
+    fn follow_remote_pods(&self) -> Follow {
+        let reader = self.clone();
         let report = move |event| {
-            reader.lock().take(part, event, |reader, name, object: Option<Result<T, String>>| match object {
-                Some(Ok(object)) => take(reader, name, Some(object)),
-                // A newer release may have written the object. Its last valid version stays in force.
-                Some(Err(why)) => warn!("{part}: {name} is invalid or unsupported: {why}"),
-                None => take(reader, name, None),
-            })
+            let mut reader = reader.lock();
+            if reader.remote_pods.stop(Instant::now()) {
+                let updates = reader.nodes.forget_endpoints();
+                reader.update(updates);
+                reader.on_demand.remove(ENDPOINTS);
+                reader.end_list(ENDPOINTS);
+                return false;
+            }
+            if matches!(event, Event::Synced) {
+                reader.remote_pods.finish_list().into_iter().for_each(|change| reader.report(change));
+            }
+            reader.take_parsed(ENDPOINTS, event, Reader::take_remote_endpoints)
         };
-        Box::new(move |client| client.watch(resource, read, report))
+        Box::new(move |client| client.watch(resources::node_endpoints(), parse::<NodeEndpoints>, report))
     }
 
     /// Returns a function that starts a watch of all Pods. The watch ends when the last node has migrated from flannel.
@@ -317,12 +335,25 @@ impl Reader {
         self.connection.is_open()
     }
 
+    fn take_parsed<T>(
+        &mut self,
+        part: &'static str,
+        event: Event<Result<T, String>>,
+        take: fn(&mut Reader, &str, Option<T>),
+    ) -> bool {
+        self.take(part, event, |reader, name, object| match object.transpose() {
+            Ok(object) => take(reader, name, object),
+            // A newer release may have written the object. Its last valid version stays in force.
+            Err(why) => warn!("{part}: {name} is invalid or unsupported: {why}"),
+        })
+    }
+
     /// Makes the writer recreate an object that was deleted together with its CRD. Each node recreates its own objects,
     /// and any node recreates a ClusterNetwork.
     fn restore(&self, part: &'static str, name: &str) {
         match part {
             STATES if name == self.name => self.write(Write::State(None)),
-            ENDPOINTS if name == self.name => self.write(Write::Endpoints(None)),
+            OWN_ENDPOINTS if name == self.name => self.write(Write::Endpoints(None)),
             BLOCKS => {
                 if let Some(claim) = self.nodes.own_claim(name) {
                     self.write(Write::Command(ClusterCommand::ClaimBlock(claim)));
@@ -436,11 +467,28 @@ impl Reader {
         self.note_sources();
     }
 
-    fn take_endpoints(&mut self, name: &str, endpoints: Option<NodeEndpoints>) {
+    fn take_remote_endpoints(&mut self, name: &str, endpoints: Option<NodeEndpoints>) {
         if name != self.name {
             let updates = self.nodes.take_endpoints(name, endpoints);
-            return self.update(updates);
+            self.update(updates);
         }
+    }
+
+    /// Keeps the pods of other nodes up to date for a command. Returns true once all of them have been reported.
+    pub(super) fn request_remote_pods(&mut self) -> bool {
+        self.remote_pods.request(Instant::now());
+        self.watch_remote_pods();
+        self.remote_pods.is_listed()
+    }
+
+    /// Starts the watch of other nodes' pods if it is needed and not running.
+    fn watch_remote_pods(&mut self) {
+        if self.remote_pods.start(Instant::now()) {
+            self.follow_on_demand(ENDPOINTS, SharedReader::follow_remote_pods);
+        }
+    }
+
+    fn take_own_endpoints(&mut self, _: &str, endpoints: Option<NodeEndpoints>) {
         // During the initial sync, report what the previous agent published, for comparison with the current pods.
         if let Some(endpoints) = endpoints.clone().filter(|_| !self.is_synced) {
             let id = self.nodes.own_id();
@@ -591,9 +639,13 @@ impl Reader {
         let blocks = complaint.filter(|_| versions.is_empty() && !self.is_synced).map(String::as_str);
         let has_changed = self.unreadable.note(ObjectKind::ClusterNetwork, name, blocks)
             | self.unreadable.set_uses_bgp(name, versions.iter().any(|network| network.bgp.is_some()));
-        if let Ok(name) = name.parse() {
-            self.report(ClusterEvent::ProposedNetwork(name, proposal));
-        }
+        let needs_pods = proposal.as_ref().is_some_and(|it| remote_pods::are_needed(it, &versions));
+        self.remote_pods.set_network(name, needs_pods, Instant::now());
+        self.watch_remote_pods();
+        let change = name.parse().ok().map(|name| ClusterEvent::ProposedNetwork(name, proposal));
+        // Before the initial sync, the agent enforces no policies and accepts no change anyway.
+        let change = if self.is_synced { change.and_then(|it| self.remote_pods.pass(it)) } else { change };
+        change.into_iter().for_each(|change| self.report(change));
         if has_changed {
             self.report_sync_state();
         }
@@ -661,6 +713,10 @@ impl Reader {
     }
 }
 
+fn parse<T: DeserializeOwned>(object: &RawValue) -> Result<T, String> {
+    serde_json::from_str(object.get()).map_err(|error| error.to_string())
+}
+
 /// Returns true if only cluster administrators write objects of this kind.
 fn is_admin_only(kind: ObjectKind) -> bool {
     !matches!(
@@ -707,7 +763,8 @@ mod tests {
             reader.lock().take_network("default", serde_json::from_str(&text).unwrap());
             tasks.try_iter().filter(|task| matches!(task, Write::Follow(_))).count()
         };
-        assert_eq!([false, true, true].map(followed), [0, 1, 0]);
+        // The first watch is for remote pods.
+        assert_eq!([false, true, true].map(followed), [1, 1, 0]);
         assert!(reader.lock().pending.contains(MESH_SERVICES), "the initial sync waits for them");
     }
 

@@ -36,7 +36,7 @@ impl AttachedPod {
         let endpoint = PublishedEndpoint {
             pod,
             network: "default".parse().ok()?,
-            addresses,
+            addresses: addresses.into(),
             labels: details.labels,
             ports: details.ports.into(),
             service_account: details.service_account,

@@ -161,10 +161,6 @@ impl ClusterBackend for KvCluster {
         self.store.leases().ok().map(|leases| live_members(&leases))
     }
 
-    fn stores_degradations(&self) -> bool {
-        true
-    }
-
     fn degradations(&self, nodes: Option<&[NodeId]>) -> Option<Degradations> {
         let get = |node: &NodeId| self.store.get(&degradations_key(*node)).transpose();
         let entries = match nodes {
@@ -174,7 +170,7 @@ impl ClusterBackend for KvCluster {
         let parse = |entry: Entry| {
             Some((
                 entry.key.strip_prefix(DEGRADATIONS)?.parse().ok()?,
-                serde_json::from_slice(&entry.value).ok()?,
+                serde_json::from_slice(&entry.value).ok(),
             ))
         };
         Some(entries.ok()?.into_iter().filter_map(parse).collect())

@@ -55,9 +55,11 @@ fn question(server: SocketAddr) -> ProxyQuestion {
 /// Returns true if the kernel's policy allows some clients to reach a TCP port, leaving the HTTP rules to the proxy.
 fn lets_some_in(agent: &TestAgent) -> bool {
     let rows = agent.kernel.rows();
-    let mut policy = rows.iter().filter_map(|row| if let Row::Policy(row) = row { Some(row) } else { None });
-    policy.any(|row| match row {
-        PolicyRow::Identity(identity) => identity.ports.iter().any(|class| class.protocol == 6),
+    let policy = || rows.iter().filter_map(|row| if let Row::Policy(row) = row { Some(row) } else { None });
+    // An unused identity stays in the kernel until the next sweep.
+    let is_bound = |id| policy().any(|row| matches!(row, PolicyRow::AddressBinding(it) if it.identity == id));
+    policy().any(|row| match row {
+        PolicyRow::Identity(it) => is_bound(it.id) && it.ports.iter().any(|class| class.protocol == 6),
         _ => false,
     })
 }

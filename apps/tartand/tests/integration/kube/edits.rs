@@ -1,6 +1,7 @@
 //! Tests of kubectl edits that `tartan apply` would refuse, and of objects that another network plugin has left behind.
 
 use serde_json::{Value, json};
+use tartan_api::rpc::{Answer, Request};
 use tartan_api::verb::Status;
 
 use super::node::TestNode;
@@ -135,4 +136,28 @@ fn a_pod_cidr_family_without_a_pool_is_reported() {
     let site = Site::new(server.kubeconfig(), "n".into());
     let mut node = site.start_node(1, &["10.244.1.0/24", "fd00:10:244:1::/64"]);
     node.until_status(|status| has(status, "FamilyWithoutPool"));
+}
+
+#[test]
+fn remote_pods_are_watched_only_while_something_needs_them() {
+    let server = start_server();
+    let site = Site::new(server.kubeconfig(), "n".into());
+    edit(&server, &site, "default", json!({"preset": "flannel", "flowLog": false}));
+    let mut first = site.start_node(1, &RANGE);
+    add_pod(&site, &mut first, "web");
+    assert_eq!(verdict(&mut first, &site, "default"), "Accepted");
+    first.until(|first| site.published(first).filter(|pods| pods.len() == 1));
+    let [mut asked, mut idle] =
+        [2, 3].map(|number| site.start_node(number, &[&format!("10.244.{number}.0/24")]));
+    for node in [&mut asked, &mut idle] {
+        node.until_status(|status| status.healthy);
+        assert_eq!(node.status().remote_endpoints, 0);
+    }
+    let Answer::Ok(pods) = asked.ask(Request::AllEndpoints) else { panic!("expected a list of pods") };
+    assert!(pods.to_string().contains("default/n-web"), "{pods}");
+    assert_eq!(idle.status().remote_endpoints, 0);
+    // The pods are known before policies apply to their traffic.
+    edit(&server, &site, "default", json!({"preset": "flannel", "flowLog": false, "policy": true}));
+    idle.until(|node| node.has_policy_table().then_some(()));
+    assert_eq!(idle.status().remote_endpoints, 1);
 }

@@ -186,6 +186,10 @@ impl TestNode {
         answered.recv().expect("the agent answers within a tick")
     }
 
+    pub(crate) fn has_policy_table(&self) -> bool {
+        self.kernel.rows().iter().any(|row| matches!(row, Row::Policy(PolicyRow::Table(_))))
+    }
+
     /// Returns the node's kernel objects as text, except the policy table, whose epoch counter may change at any time.
     pub(crate) fn rows(&self) -> Vec<String> {
         let rows = self.kernel.rows();

@@ -164,7 +164,7 @@ fn agents_use_every_right_of_the_manifest_and_need_no_other() {
         assert!(node.cluster.members().is_some());
         // The agent replaces these conditions when it first assesses its health, so send them until they are stored.
         let (id, conditions) = (node.status().id, vec![NodeCondition::default()]);
-        let stored = Some(Degradations::from([(id, conditions.clone())]));
+        let stored = Some(Degradations::from([(id, Some(conditions.clone()))]));
         node.until(|node| {
             node.cluster.send(ClusterCommand::PublishDegradations(conditions.clone()));
             [None, Some(&[id][..])].iter().all(|of| node.cluster.degradations(*of) == stored).then_some(())

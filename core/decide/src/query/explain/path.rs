@@ -136,8 +136,10 @@ fn path_problem(
 /// network with policy or in a segment.
 fn unused_address(world: &World, address: IpAddr) -> Option<String> {
     let network = world.networks.containing(address)?;
+    let local = world.local.id();
+    let has_list = world.tracks_remote_pods() || world.workloads.publishers().any(|node| node != local);
     let publishes_all =
-        |node| node == world.local.id() || world.peers.get(&node).is_some_and(|it| it.health.is_some());
+        |node| node == local || has_list && world.peers.get(&node).is_some_and(|it| it.health.is_some());
     let is_known = network.policy
         || network.is_segment()
         || addresses::node_of(world, address).is_none_or(publishes_all);

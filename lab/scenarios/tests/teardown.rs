@@ -11,8 +11,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
 use tartan_netlab::down::remove_folder;
 use tartan_scenarios::{Lab, Traces, lock, programs, run, run_command, wait_until};
 
@@ -32,7 +31,8 @@ fn down_finds_a_lab_whose_agents_were_killed_and_whose_files_are_gone() {
     let before = Traces::now();
     let lab = Lab::beside("t-down", &[]);
     for node in ["n1", "n2", "n3"] {
-        kill(Pid::from_raw(lab.agent(node)), Signal::SIGKILL).expect("the agent is there");
+        // An exiting process leaves its namespace first, so `down` could neither find it nor wait for it.
+        lab.end_agent(node, Signal::SIGKILL);
     }
     remove_folder(&Path::new("/run/tartan-lab").join(lab.name())).expect("the lab's files go");
     lab.down();

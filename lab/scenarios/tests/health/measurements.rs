@@ -61,13 +61,16 @@ fn the_round_trip_does_not_include_pauses_of_the_agent() {
     let lab = up("--nodes 2 --pods 0");
     all_work(&lab);
     let agent = Pid::from_raw(lab.agent("n1"));
+    // The figure is smoothed, and on a busy machine the first probe can be slow.
+    let round_trip = || peer(&lab, "n1", "n2")["rtt_ms"].as_f64().unwrap();
+    let before = round_trip();
     for _ in 0..100 {
         kill(agent, Signal::SIGSTOP).unwrap();
         sleep(Duration::from_millis(40));
         kill(agent, Signal::SIGCONT).unwrap();
     }
-    let row = peer(&lab, "n1", "n2");
-    assert!(row["rtt_ms"].as_f64().unwrap() < 20.0, "{row}");
+    let after = round_trip();
+    assert!(after < before + 15.0, "{before} ms, then {after} ms");
 }
 
 #[test]

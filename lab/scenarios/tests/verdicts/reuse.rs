@@ -41,7 +41,7 @@ fn an_address_that_is_used_again_inherits_no_rights() {
     // And would let it in.
     lab.end_agent("n1", Signal::SIGKILL);
     for (family, address) in ["ipv4", "ipv6"].iter().zip(&server) {
-        let element = format!("inet tartan-policy ingress_{family} '{{ {address} }}'");
+        let element = format!("inet tartan-policy remote_pods_{family} '{{ {address} }}'");
         assert!(on_node(&lab, &format!("nft delete element {element}")), "{element}");
     }
     assert_eq!(reaches(&foe, &server), [true; 2]);

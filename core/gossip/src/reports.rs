@@ -32,7 +32,7 @@ struct Request {
     ticket: u64,
     unasked: Vec<(Peer, NodeId)>,
     asked: BTreeMap<Peer, Question>,
-    /// Has an entry for each member from the start, which is `None` until the member answers.
+    /// Each requested member's report, or `None` if the member has not answered yet.
     reports: BTreeMap<NodeId, Option<Vec<u8>>>,
     until: Moment,
 }

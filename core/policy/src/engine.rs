@@ -137,7 +137,7 @@ pub struct Engine<K> {
     address_sets: AddressSets,
     /// For each selector in the endpoint index, the peer sets that use it and can have entries for any pod.
     peer_sets_by_selector: Slab<BTreeSet<PeerSetId>>,
-    /// The same index of the peer sets with only local peers. There may be thousands, and no remote pod affects them.
+    /// For each selector, the peer sets that list only local pods. Changes to remote pods skip these sets.
     local_peer_sets_by_selector: Slab<BTreeSet<PeerSetId>>,
     /// For each selector in the network set index, the peer sets that use it.
     peer_sets_by_set_selector: Slab<BTreeSet<PeerSetId>>,

@@ -165,7 +165,7 @@ pub(crate) fn cluster_size() {
     figures::table(
         "The size of the cluster",
         &format!(
-            "The same setup with {APPLICATIONS} applications. Each figure is the p50 in a large cluster divided by that in a small \
+            "The same setup with {APPLICATIONS} applications. Each figure is the p50 in a large cluster divided by the p50 in a small \
              one. Both run at once and take turns (n = {TURNS})."
         ),
     );

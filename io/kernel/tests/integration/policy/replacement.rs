@@ -45,7 +45,7 @@ fn rows(round: u32, is_remote: bool) -> Vec<Row> {
 }
 
 /// Runs `change` while both clients send datagrams as fast as they can. The port changes with each one, so that most
-/// datagrams are evaluated. Asserts that the server receives exactly those of `CLIENT`.
+/// datagrams are evaluated. Asserts that the server receives all of `CLIENT`'s datagrams and no others.
 fn assert_no_gap(net: &Topology, change: impl FnOnce()) {
     let ([ipv4, ipv6], is_done) = (CLIENT, AtomicBool::new(false));
     run_nft(

@@ -18,7 +18,9 @@ mod write;
 use std::collections::BTreeSet;
 
 use tartan_dataplane::nftables::TableId;
-use tartan_dataplane::policy::{Direction, Epoch, PolicyRow, PolicyTable, TABLE, TEMPORARY_TABLE};
+use tartan_dataplane::policy::{
+    Direction, Epoch, PolicyRow, PolicyTable, Stage, TABLE, TEMPORARY_TABLE, rules,
+};
 use tartan_dataplane::{Connection, Notice, Step, StepError};
 
 use super::socket;
@@ -49,6 +51,8 @@ pub(crate) struct Policy {
     has_written: bool,
     /// True if this process has cleared the conntrack marks that predate its table.
     has_cleared_marks: bool,
+    /// True from a failed replacement until the next [`Policy::read`]. The table may have lost rows that the caller still relies on.
+    has_lost_rows: bool,
 }
 
 /// The state of the policy table that is cached between transactions.
@@ -85,6 +89,7 @@ impl Policy {
             state: None,
             has_written: false,
             has_cleared_marks: false,
+            has_lost_rows: false,
         })
     }
 
@@ -93,7 +98,9 @@ impl Policy {
     /// # Errors
     /// Fails if nftables cannot be read.
     pub(crate) fn read(&mut self) -> Result<Vec<PolicyRow>, KernelError> {
-        let Some(found) = self.read_table()? else {
+        let found = self.read_table()?;
+        self.has_lost_rows = false;
+        let Some(found) = found else {
             (self.has_written, self.has_cleared_marks) = (false, false);
             return Ok(Vec::new());
         };
@@ -159,7 +166,13 @@ impl Policy {
                     sys::wait_rcu_grace_period();
                     self.commit(&own)
                 }
-                None => self.commit(&own),
+                None => {
+                    if is_in_place && *phase == Phase::Switch {
+                        // The switch writes these objects again, and reports any error.
+                        self.writer.commit(write::new_host_endpoints(&changes)).ok();
+                    }
+                    self.commit(&own)
+                }
             };
             let slots = all.results.iter_mut().zip(&phases).filter(|(_, it)| *it == phase);
             slots.zip(outcome.results).for_each(|((slot, _), result)| *slot = result);
@@ -174,8 +187,13 @@ impl Policy {
     /// Applies either all steps or none.
     fn commit(&mut self, steps: &[&Step]) -> Outcome {
         let changes: Vec<RowChange<'_>> = steps.iter().filter_map(|step| RowChange::of(step)).collect();
-        let result =
-            if changes.iter().any(RowChange::removes_table) { self.remove() } else { self.change(&changes) };
+        let result = if changes.iter().any(RowChange::removes_table) {
+            self.remove()
+        } else if self.has_lost_rows {
+            Err(vec![(Origin::Table, Refused::from_errno(libc::EAGAIN))])
+        } else {
+            self.change(&changes)
+        };
         match result {
             Ok(is_stale) => {
                 let notices = changes.iter().map(RowChange::notice).collect();
@@ -208,12 +226,17 @@ impl Policy {
     /// evaluated against the old ranges and marked with the new epoch, and its connection would never be re-evaluated.
     ///
     /// A damaged table is also replaced with its old epoch, which the old and the new table must share.
+    ///
+    /// Some host endpoint policies are evaluated at an earlier hook than the one that marks the connection. A packet could skip
+    /// that hook in the old epoch and be marked with the new one, so no epoch is current while such packets are in flight.
     fn change(&mut self, changes: &[RowChange<'_>]) -> Result<bool, Rejections> {
         let Some(table) = changes.iter().find_map(RowChange::table) else { return self.transact(changes) };
         let TableState { epoch: current, is_damaged, .. } =
             *self.state().map_err(|error| read_failure(&error))?;
+        let has_earlier_hooks =
+            [Stage::BeforeDnat, Stage::Forwarded].iter().any(|stage| table.stages.contains(stage));
         let has_two_steps = current != Some(table.epoch)
-            && (is_damaged || changes.iter().any(RowChange::modifies_interval_set));
+            && (is_damaged || has_earlier_hooks || changes.iter().any(RowChange::modifies_interval_set));
         if !has_two_steps {
             self.clear_stale_marks(table.epoch)?;
             return self.transact(changes);
@@ -231,6 +254,12 @@ impl Policy {
         let is_stale = self.transact(&first)?;
         let new = PolicyRow::Table(table.clone());
         self.clear_stale_marks(table.epoch)?;
+        if has_earlier_hooks {
+            let mut txn = Transaction::default();
+            txn.at(Origin::Table).empty_set(ID, &rules::EPOCH_SET);
+            self.writer.commit(txn)?;
+            sys::wait_rcu_grace_period();
+        }
         let advanced = self.transact(&[RowChange { new: Some(&new), old: Some(&with_old_epoch) }]);
         let of_table = |(_, refused): (Origin, Refused)| (Origin::Table, refused);
         advanced
@@ -263,6 +292,7 @@ impl Policy {
                     let mut replacement =
                         Replacement { writer: &mut self.writer, contents, mode, has_begun: false };
                     let outcome = replacement.run();
+                    self.has_lost_rows |= exists && replacement.has_begun;
                     (self.state, must_recreate) = (None, must_recreate || replacement.has_begun);
                     outcome
                 }
@@ -270,6 +300,7 @@ impl Policy {
             };
             let refused = match outcome {
                 Ok(()) => {
+                    self.has_lost_rows = false;
                     self.record_commit(changes, mode);
                     let has_replaced = mode.recreate && exists;
                     if has_replaced {

@@ -42,32 +42,41 @@ fn scale() {
         return;
     }
     let _lock = lock();
+    figures::table(
+        "A large Kubernetes cluster",
+        &format!(
+            "One real agent, with a larger pool and `probes = false`. The API server ({version}) has {NODES} nodes and {PODS} pods. \
+             The preset is `canal`. The rows marked plain set `policy: false` and `flowLog: false`."
+        ),
+    );
+    measure(&cache, version, "", &[POOLS], 60.0);
+    measure(&cache, version, ", plain", &[POOLS, "policy=false", "flowLog=false"], 45.0);
+    println!("BENCH-END");
+}
+
+/// Prints the rows of a new cluster with these settings. `variant` is appended to the rows' names.
+fn measure(cache: &Cache, version: Release, variant: &str, settings: &[&str], max_memory_mb: f64) {
     let name = format!("scale-{}", std::process::id()).parse().unwrap();
-    let setup = Setup { version, ranges: &[&[RANGE]], settings: &[POOLS] };
-    let agents = Agents::up(&name, &cache, setup).unwrap_or_else(|error| panic!("{error:#}"));
+    let setup = Setup { version, ranges: &[&[RANGE]], settings };
+    let agents = Agents::up(&name, cache, setup).unwrap_or_else(|error| panic!("{error:#}"));
     let lab = Lab::borrowed(&agents.name().to_string());
     // It would follow every object while they are written.
     lab.end_agent(NODE, Signal::SIGTERM);
     configure(&agents, &lab);
-    let begin = Instant::now();
     crowd::write(&client(&agents, &lab)).unwrap_or_else(|error| panic!("{error:#}"));
-    println!("the objects of the other nodes were written in {:.0} s", begin.elapsed().as_secs_f64());
-    figures::table(
-        "A large Kubernetes cluster",
-        &format!(
-            "One real agent, with a larger pool and `probes = false`. The API server ({version}) has {NODES} nodes and {PODS} pods."
-        ),
-    );
     for kernel in KernelBefore::ALL {
         let start = lab.measure_start(NODE, kernel, || wait_until_healthy(&lab));
-        figures::below(&format!("{kernel}: time until healthy"), start.time.as_secs_f64(), 5.0, "s");
-        figures::row(&format!("{kernel}: CPU time"), &format!("{:.2} s", start.cpu.as_secs_f64()), "");
-        figures::memory(&format!("{kernel}: resident memory"), start.resident_kib, 60.0);
+        figures::below(&format!("{kernel}{variant}: time until healthy"), start.time.as_secs_f64(), 5.0, "s");
+        figures::row(
+            &format!("{kernel}{variant}: CPU time"),
+            &format!("{:.2} s", start.cpu.as_secs_f64()),
+            "",
+        );
+        figures::memory(&format!("{kernel}{variant}: resident memory"), start.resident_kib, max_memory_mb);
         // It was healthy only because all of them are.
         lab.wait_for_blocks(NODE, NODES as usize, Duration::ZERO);
         lab.assert_in_sync(NODE);
     }
-    println!("BENCH-END");
 }
 
 /// Has the agent ask the API server itself, as the proxy before it takes processor time from both. Paths are not probed: no other

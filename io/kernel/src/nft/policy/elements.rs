@@ -112,11 +112,18 @@ pub(super) fn host_endpoint(row: &HostBinding) -> Vec<Element> {
         key.resize(IfName::MAX + 1, 0);
         Element::new(point.links().name, key, Some(Verdict::Goto(point.chain_of(link).into())))
     });
+    own_addresses(row).into_iter().chain(to_link).collect()
+}
+
+/// Returns the elements that select a host endpoint's policies by the node's address.
+pub(super) fn own_addresses(row: &HostBinding) -> Vec<Element> {
+    let HostBinding { stage, direction, .. } = *row;
+    let (point, link) = (EvaluationPoint { stage, direction }, row.interface.as_ref());
     let own = row.own.iter().flat_map(|(first, last, identity)| {
         let verdict = Verdict::Goto(identity_chain(stage, direction, *identity).into());
         range(point.address_map(link, Family::of(*first)), *first, *last, Some(verdict))
     });
-    own.chain(to_link).collect()
+    own.collect()
 }
 
 pub(super) fn failsafe(row: &FailsafeRule) -> Element {

@@ -16,7 +16,8 @@ use tartan_dataplane::{Key, Notice, Row, Step};
 use super::super::elements::RawElement;
 use super::super::writer::{Origin, Transaction, WriteMode};
 use super::elements::{
-    addresses, binding, epoch_element, failsafe, host_endpoint, local_pod, member, ports, ranges, station,
+    addresses, binding, epoch_element, failsafe, host_endpoint, local_pod, member, own_addresses, ports,
+    ranges, station,
 };
 use super::{ID, remote};
 
@@ -139,6 +140,24 @@ pub(super) fn in_place(changes: &[RowChange<'_>], mode: WriteMode, skipped: &BTr
     for (number, change) in steps() {
         if let Some((table, old)) = change.table().zip(change.old_table()) {
             writer.remove_unused_stages(Origin::Step(number), table, old);
+        }
+    }
+    writer.txn
+}
+
+/// Builds a transaction that creates the chains and maps of new host endpoints, but sends no packets to them. A packet could
+/// otherwise find a chain without rules, or a map without its addresses.
+pub(super) fn new_host_endpoints(changes: &[RowChange<'_>]) -> Transaction {
+    let mut writer = Writer { txn: Transaction::default(), id: ID, is_new: false };
+    for change in changes {
+        if let (Some(PolicyRow::HostBinding(row)), None) = (change.new, change.old) {
+            let (maps, chain) = hosts::link(row);
+            writer.reset_sets(Origin::Table, &maps);
+            // The chain for all links is already in use.
+            if row.interface.is_some() {
+                writer.txn.at(Origin::Table).put_chains(ID, &[chain]);
+            }
+            writer.elements(Origin::Table, true, own_addresses(row));
         }
     }
     writer.txn

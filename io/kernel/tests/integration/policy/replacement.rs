@@ -3,16 +3,17 @@
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
+use std::time::{Duration, Instant};
 
 use tartan_dataplane::policy::Direction::Ingress;
-use tartan_dataplane::policy::PortClass;
+use tartan_dataplane::policy::{PortClass, Stage};
 use tartan_dataplane::{KernelState, Key, Row, Step, StepError, diff};
 use tartan_kernel::Kernel;
 
 use super::fixtures::{
-    CLIENT, OTHER, SERVER, Topology, binding, counted, create_all, identity, ip, is_denied, local_pod,
-    member, passes, peer_set, policy_table, remote_entry, remote_identity, remote_peer_set, remote_pod,
-    run_nft, socket,
+    CLIENT, OTHER, SERVER, Topology, at_stage, binding, counted, create_all, host_endpoint, identity, ip,
+    is_denied, local_pod, member, passes, peer_set, policy_table, remote_entry, remote_identity,
+    remote_peer_set, remote_pod, run_nft, socket, table_with_stages,
 };
 use super::rows::{follow, settle};
 use crate::common::apply_ok;
@@ -99,6 +100,67 @@ fn replacing_an_identity_leaves_no_gap() {
             (1..=rounds(100)).for_each(|round| change_to(&mut kernel, &mut host, rows(round, is_remote)));
         });
     }
+}
+
+#[test]
+fn replacing_the_host_endpoint_of_a_link_leaves_no_gap() {
+    let rows = |round: u32| {
+        let mut rows = vec![table_with_stages(round.into(), &[Stage::Forwarded])];
+        rows.push(peer_set(1, Ingress, &CLIENT.map(|client| (client, client))));
+        rows.push(at_stage(Stage::Forwarded, identity(2, Ingress, &[], 1)));
+        rows.push(host_endpoint(Stage::Forwarded, Ingress, None, 2));
+        rows.extend((round % 2 == 1).then(|| host_endpoint(Stage::Forwarded, Ingress, Some("c"), 2)));
+        rows
+    };
+    let net = Topology::new();
+    let mut kernel = net.router.kernel();
+    let mut host = kernel.read(&[]).unwrap();
+    change_to(&mut kernel, &mut host, rows(0));
+    assert_no_gap(&net, || {
+        (1..=rounds(100)).for_each(|round| change_to(&mut kernel, &mut host, rows(round)))
+    });
+}
+
+#[test]
+fn replacing_a_forwarding_policy_always_cuts_a_busy_flow() {
+    let rows = |round: u32| {
+        let allowed = [(CLIENT[0], CLIENT[0])];
+        let mut rows = vec![table_with_stages(round.into(), &[Stage::Forwarded])];
+        rows.extend([peer_set(1, Ingress, &allowed), peer_set(2, Ingress, &[])]);
+        rows.extend([1, 2].map(|id| at_stage(Stage::Forwarded, identity(id, Ingress, &[], id))));
+        rows.push(host_endpoint(Stage::Forwarded, Ingress, None, 1 + u64::from(round % 2)));
+        rows
+    };
+    let net = Topology::new();
+    let mut kernel = net.router.kernel();
+    let mut host = kernel.read(&[]).unwrap();
+    let (client, server) = (socket(&net.client, CLIENT[0], 0), socket(&net.server, SERVER[0], PORTS.0));
+    client.connect(server.local_addr().unwrap()).unwrap();
+    server.set_nonblocking(true).unwrap();
+    let drain = || std::iter::from_fn(|| server.recv(&mut [0]).ok()).take(10_000).count();
+    let is_done = AtomicBool::new(false);
+    let leaks: Vec<u32> = thread::scope(|scope| {
+        scope.spawn(|| {
+            let deadline = Instant::now() + Duration::from_secs(600);
+            while !is_done.load(Ordering::Relaxed) && Instant::now() < deadline {
+                client.send(b"x").ok();
+            }
+        });
+        let is_wrong = |round: &u32| {
+            change_to(&mut kernel, &mut host, rows(*round));
+            drain();
+            // One datagram may have been in flight.
+            let is_flowing = |_| {
+                thread::sleep(Duration::from_millis(5));
+                drain() > 1
+            };
+            if round.is_multiple_of(2) { !(0..1000).any(is_flowing) } else { is_flowing(0) }
+        };
+        let leaks = (0..rounds(100)).filter(is_wrong).collect();
+        is_done.store(true, Ordering::Relaxed);
+        leaks
+    });
+    assert!(leaks.is_empty(), "the flow has the wrong verdict in the rounds {leaks:?}");
 }
 
 #[test]

@@ -70,7 +70,14 @@ pub(super) fn conntrack(
         if let Some(state) = off.state.as_deref() {
             // Accepted: a cached connection keeps its long timeout while conntrack would wait for an acknowledgement.
             let waits = match state {
-                "ESTABLISHED" => players[0].is_denied,
+                // An entry that missed the handshake lacks the window scale. It loses track of a stream, and never sees its end
+                // acknowledged (`tcp_in_window`).
+                "ESTABLISHED" => {
+                    players[0].is_denied
+                        || off.is_replied
+                            && players[0].connections[slot].is_picked_up[node]
+                            && players[0].connections[slot].has_streamed
+                }
                 "CLOSE_WAIT" => {
                     start.elapsed() > MAX_ACKNOWLEDGEMENT_DELAY && on.timeout <= CLOSE_WAIT_TIMEOUT
                 }

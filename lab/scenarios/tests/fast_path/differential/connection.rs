@@ -55,6 +55,10 @@ pub(super) struct Connection {
     expected: usize,
     /// True if the latest traffic has timed out.
     pub(super) has_stalled: bool,
+    /// For each node, true if its conntrack entry was deleted since the connection opened.
+    pub(super) is_picked_up: [bool; 2],
+    /// True if the connection has carried more than one segment at a time since an entry was deleted.
+    pub(super) has_streamed: bool,
     /// True after a stall that the other lab did not have, so that their byte counts differ.
     pub(super) has_retransmitted: bool,
     /// By the name of the receiving host.
@@ -123,6 +127,8 @@ impl Connection {
             server: None,
             expected: 0,
             has_stalled: false,
+            is_picked_up: [false; 2],
+            has_streamed: false,
             has_retransmitted: false,
             received,
         }
@@ -217,6 +223,7 @@ impl Connection {
     }
 
     fn open(&mut self) {
+        (self.is_picked_up, self.has_streamed) = ([false; 2], false);
         let socket = bound(&self.client_host, self.slot, self.target.port() + CLIENT_PORT_OFFSET);
         // TCP reports that it is still connecting.
         socket.connect(&self.target.into()).ok();
@@ -278,6 +285,7 @@ impl Connection {
                 }
             }
             Traffic::Send { from, count, size } => {
+                self.has_streamed |= self.is_picked_up.contains(&true) && count * size > MTU;
                 // When two processors handle a stream, conntrack can keep the timeout for unacknowledged data after its last
                 // acknowledgement, also without the fast path. A single byte ends that.
                 if self.deliver(from, count, size, timeout) && self.slot.is_tcp && count * size > MTU {

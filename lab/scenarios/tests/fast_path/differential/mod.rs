@@ -143,3 +143,11 @@ fn a_deleted_conntrack_entry_ends_its_flow_at_once() {
     let steps = [send, select, send, forget, send];
     assert_eq!(bytes_after(false, Target::Service, &steps, ["pod0", "pod1"]), [2000, 1000]);
 }
+
+#[test]
+fn streams_continue_after_their_conntrack_entry_is_deleted() {
+    let forget = Step::Change(Change::Forget { node: 1, slot: 0 });
+    let stream = Step::Traffic(0, Traffic::Send { from: End::Server, count: 30, size: 60_000 });
+    let steps = [WARM_UP, stream, forget, WARM_UP, stream, forget, WARM_UP, stream];
+    assert_eq!(bytes_after(true, Target::Backend(0), &steps, ["pod0"]), [12_000]);
+}

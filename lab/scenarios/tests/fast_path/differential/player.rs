@@ -57,7 +57,10 @@ impl Player {
             Change::Path(path) => self.cluster.prefer(path),
             Change::Narrow(narrows) => self.cluster.narrow(narrows),
             Change::Offloads(is_on) => self.cluster.set_offloads(is_on),
-            Change::Forget { node, slot } => self.cluster.forget(node, slot, self.slots[slot]),
+            Change::Forget { node, slot } => {
+                self.cluster.forget(node, slot, self.slots[slot]);
+                self.connections[slot].is_picked_up[node] = true;
+            }
         }
     }
 }

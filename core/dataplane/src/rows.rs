@@ -21,7 +21,7 @@ use crate::{Address, Key, Link, Route, Row, SysctlKey, XfrmKey, XfrmRow};
 pub struct Rows {
     all: BTreeSet<Keyed>,
     /// The routes and bridge forwarding entries on each pod's link. Their keys do not start with the link, and deleting
-    /// a pod must not scan those of all peers.
+    /// a pod must not scan the routes to all peers.
     by_pod_link: BTreeMap<IfName, BTreeSet<Keyed>>,
 }
 

@@ -28,9 +28,9 @@ const FIRST_INDEX: u32 = 250;
 /// So many requests are on their way at once. By default API servers refuse more than 200 that change something.
 const AT_ONCE: usize = 32;
 
-/// Writes all objects, in two or three minutes.
-pub(crate) fn write(client: &KubeClient) -> Result<()> {
-    parallel::each((0..TEAMS).collect(), AT_ONCE, |number| write_team(client, number))?;
+/// Writes all objects, which takes two or three minutes.
+pub(crate) fn write(client: &KubeClient, has_policies: bool) -> Result<()> {
+    parallel::each((0..TEAMS).collect(), AT_ONCE, |number| write_team(client, number, has_policies))?;
     let nodes = builtin("nodes");
     parallel::each((0..NODES).collect(), AT_ONCE, |number| create(client, &nodes, &node(number)))?;
     // What agents write is owned by them, which takes their uids.
@@ -39,14 +39,14 @@ pub(crate) fn write(client: &KubeClient) -> Result<()> {
     parallel::each((0..).zip(written).collect(), AT_ONCE, |(number, node)| publish(client, number, &node))
 }
 
-fn write_team(client: &KubeClient, number: u32) -> Result<()> {
+fn write_team(client: &KubeClient, number: u32, has_policies: bool) -> Result<()> {
     let team = team(number);
     let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": team}});
     create(client, &builtin("namespaces"), &namespace)?;
     let metadata = json!({"name": "default", "namespace": team});
     let account = json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": metadata});
     create(client, &builtin("serviceaccounts").in_namespace(&team), &account)?;
-    if number >= CLOSED_TEAMS {
+    if !has_policies || number >= CLOSED_TEAMS {
         return Ok(());
     }
     let policies = Resource::builtin("/apis/networking.k8s.io/v1", "networkpolicies").in_namespace(&team);
@@ -62,7 +62,7 @@ fn write_team(client: &KubeClient, number: u32) -> Result<()> {
 /// A Node with its range of pod addresses, and labels as clouds have them.
 fn node(number: u32) -> Value {
     let (name, block) = (format!("{PREFIX}{number}"), number + 256);
-    let range = format!("10.{}.{}.0/24", block / 256, block % 256);
+    let range = format!("10.{}.{}.0/24", 128 + block / 256, block % 256);
     let labels = json!({
         "beta.kubernetes.io/arch": "amd64",
         "beta.kubernetes.io/os": "linux",

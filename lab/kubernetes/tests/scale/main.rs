@@ -25,8 +25,8 @@ use crowd::{NODES, PODS};
 /// The one node that is there, and the range of its pods.
 const NODE: &str = "n1";
 const RANGE: &str = "10.244.1.0/24";
-/// The usual pool has room for 256 nodes.
-const POOLS: &str = "pools=[{cidr: 10.0.0.0/8, blockSize: 24}]";
+/// The usual pool has room for only 256 nodes. This one must not overlap the range of Services.
+const POOLS: &str = "pools=[{cidr: 10.128.0.0/9, blockSize: 24}]";
 /// How long the agent may take, also if it was compiled without optimization.
 const PATIENCE: Duration = Duration::from_secs(120);
 /// How often it is asked whether it is healthy: each answer costs it some milliseconds.
@@ -49,13 +49,16 @@ fn scale() {
              The preset is `canal`. The rows marked plain set `policy: false` and `flowLog: false`."
         ),
     );
-    measure(&cache, version, "", &[POOLS], 60.0);
-    measure(&cache, version, ", plain", &[POOLS, "policy=false", "flowLog=false"], 45.0);
+    [true, false].into_iter().for_each(|has_policy| measure(&cache, version, has_policy));
     println!("BENCH-END");
 }
 
-/// Prints the rows of a new cluster with these settings. `variant` is appended to the rows' names.
-fn measure(cache: &Cache, version: Release, variant: &str, settings: &[&str], max_memory_mb: f64) {
+/// Creates a cluster, and prints its rows.
+fn measure(cache: &Cache, version: Release, has_policy: bool) {
+    let (variant, settings, max_memory_mb): (&str, &[&str], f64) = match has_policy {
+        true => ("", &[POOLS], 60.0),
+        false => (", plain", &[POOLS, "policy=false", "flowLog=false"], 45.0),
+    };
     let name = format!("scale-{}", std::process::id()).parse().unwrap();
     let setup = Setup { version, ranges: &[&[RANGE]], settings };
     let agents = Agents::up(&name, cache, setup).unwrap_or_else(|error| panic!("{error:#}"));
@@ -63,7 +66,7 @@ fn measure(cache: &Cache, version: Release, variant: &str, settings: &[&str], ma
     // It would follow every object while they are written.
     lab.end_agent(NODE, Signal::SIGTERM);
     configure(&agents, &lab);
-    crowd::write(&client(&agents, &lab)).unwrap_or_else(|error| panic!("{error:#}"));
+    crowd::write(&client(&agents, &lab), has_policy).unwrap_or_else(|error| panic!("{error:#}"));
     for kernel in KernelBefore::ALL {
         let start = lab.measure_start(NODE, kernel, || wait_until_healthy(&lab));
         figures::below(&format!("{kernel}{variant}: time until healthy"), start.time.as_secs_f64(), 5.0, "s");

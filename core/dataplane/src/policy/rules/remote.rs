@@ -42,7 +42,7 @@ pub static ALLOWED: ByFamily = by_family!("remote_allow", |name, F| Set::new(nam
 pub static DENIED: ByFamily = by_family!("remote_deny", |name, F| Set::new(name, &[NUMBER, Address(F)]));
 
 const ENTRY: &str = "remote";
-// Chains that replace the identity's number with that of a peer set.
+// Chains that look up the peer set for an identity and a port, and store its number in the packet's priority.
 const BY_PORT: &str = "remote_by_port";
 const BY_ICMP_TYPE: &str = "remote_by_icmp_type";
 const BY_CLIENT_PORT: &str = "remote_by_client_port";

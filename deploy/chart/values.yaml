@@ -25,6 +25,12 @@ secrets: []
 # Whether each node serves metrics at its address, to clients that the Kubernetes API authorizes.
 metrics: false
 
+# Whether the metrics count connections and bytes by workload pair.
+flowMetrics: false
+
+# Whether each node appends a record of every connection to its file /var/lib/tartan/flows.log.
+flowFile: false
+
 # Ports that agents use on their nodes: health checks (TCP, loopback only), metrics (TCP), and the sleeve tunnel (UDP).
 healthPort: 8475
 metricsPort: 8476

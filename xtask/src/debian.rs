@@ -36,6 +36,8 @@ pub(crate) const TO_TEST: &[&str] = &[
     "gobgpd",
     "exabgp",
     "libfaketime",
+    // For promtool.
+    "prometheus",
     // Its service does not start in a container; where it does, `systemctl disable --now etcd` frees port 2379, which no test needs.
     "etcd-server",
     "etcd-client",

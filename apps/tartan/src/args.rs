@@ -23,7 +23,7 @@ use crate::commands::mesh::{EncryptionVerb, MeshVerb};
 use crate::input::suggest::did_you_mean;
 use crate::input::usage::{Usage, preset};
 
-pub(crate) use flows::{FlowsArgs, SuggestArgs, UiArgs, UnusedArgs};
+pub(crate) use flows::{FlowsArgs, ObservedArgs, PromoteArgs, SuggestArgs, UiArgs, UnusedArgs};
 pub(crate) use migrate::Migrate;
 pub(crate) use policy::{ExplainArgs, Offline, PlanArgs, PolicyVerb, icmp};
 pub(crate) use setup::{Init, Join, NetworkVerb, SetupPlaces};
@@ -87,7 +87,7 @@ pub(crate) enum Verb {
 Examples:
   tartan denied            # guard counters and denied connections
   tartan denied --follow   # new denials as they happen
-  tartan denied --staged   # connections that staged policies would cut
+  tartan denied --staged   # traffic that staged policies would deny
 
 Guards (built-in anti-spoofing filters) deny packets for these reasons:
   mac, ipv4, ipv6      the source address is not the pod's
@@ -107,7 +107,7 @@ HTTP requests that a pod's proxy denied have their own table on the server's nod
         /// Keep showing newly denied packets, once a second, until Ctrl-C
         #[arg(long, short_alias = 'f')]
         follow: bool,
-        /// List this node's established connections that staged policies would deny if they were enforced
+        /// List the observed traffic and the established connections that staged policies would deny if they were enforced
         #[arg(long, conflicts_with = "follow")]
         staged: bool,
     },
@@ -207,19 +207,29 @@ Examples:
         /// Only objects in this namespace
         #[arg(short, long, value_name = "NAMESPACE")]
         namespace: Option<Name>,
+        /// List the objects of all namespaces, which is the default
+        #[arg(short = 'A', long, conflicts_with_all = ["namespace", "name"])]
+        all_namespaces: bool,
     },
     /// Delete objects from the store
     #[command(after_help = "\
 Examples:
   tartan delete clusternetwork default
   tartan delete netpol shop/web
+  tartan delete netpol --all -n shop
   tartan delete -f policies/            # the objects in these files")]
     Delete {
         #[arg(help = kinds_help(), value_parser = kind, required_unless_present = "files")]
         kind: Option<ObjectKind>,
         /// The object's name; the namespace is default unless given
-        #[arg(value_name = "[NAMESPACE/]NAME", required_unless_present = "files")]
+        #[arg(value_name = "[NAMESPACE/]NAME", required_unless_present_any = ["files", "all"])]
         name: Option<String>,
+        /// Delete all objects of the kind; if it has namespaces, those in the namespace given with -n, or in default
+        #[arg(long, conflicts_with_all = ["name", "files"])]
+        all: bool,
+        /// With --all, delete the objects of all namespaces
+        #[arg(short = 'A', long, requires = "all", conflicts_with_all = ["namespace", "name", "files"])]
+        all_namespaces: bool,
         /// Delete the objects in a file, a directory, or - for standard input; can be repeated
         #[arg(short, long = "file", value_name = "FILE|DIR|-", conflicts_with_all = ["kind", "name"])]
         files: Vec<PathBuf>,

@@ -16,6 +16,7 @@ pub(crate) mod lab;
 pub(crate) mod managers;
 pub(crate) mod mesh;
 pub(crate) mod node;
+pub(crate) mod plan;
 pub(crate) mod policy;
 pub(crate) mod previous_network;
 pub(crate) mod router;
@@ -34,7 +35,7 @@ use tartan_api::mesh::MeshStatus;
 use tartan_api::rpc::Request;
 use tartan_api::verb::{BgpPeerRow, EndpointRow, MacRow, PeerRow, RouteRow};
 
-use crate::args::{BgpVerb, Check, Cli, NetworkVerb, NodeVerb, PolicyVerb, Verb};
+use crate::args::{BgpVerb, Check, Cli, NetworkVerb, NodeVerb, PlanArgs, PolicyVerb, Verb};
 use crate::client::agent::Agent;
 use crate::client::fleet::agent;
 use crate::client::target::Shared;
@@ -56,6 +57,9 @@ use policy::{Graph, Matrix};
 /// With what is wrong, where, and what to do.
 pub(crate) fn run(cli: Cli, commit: &str) -> Result<ExitCode> {
     let Cli { shared, verb } = cli;
+    // The default hosts do not apply to commands that work on one machine only.
+    let default = shared.with_default_hosts()?.filter(|all| verb.check_for_many(all).is_ok());
+    let shared = default.unwrap_or(shared);
     let prints_objects = matches!(
         verb,
         Verb::Get { .. }
@@ -82,10 +86,10 @@ pub(crate) fn run(cli: Cli, commit: &str) -> Result<ExitCode> {
         Verb::Endpoints { all: false } => return rows::<EndpointRow>(&shared, Request::Endpoints),
         Verb::Endpoints { all: true } => inspect::pods(&shared, None)?,
         Verb::Pods { namespace } => inspect::pods(&shared, namespace.as_ref())?,
-        Verb::Denied { staged: true, .. } => return sections(&shared, Request::Staged, table::ending),
+        Verb::Denied { staged: true, .. } => return denied::staged(&shared),
         Verb::Denied { follow: false, .. } => return sections(&shared, Request::Denied, table::denied),
         Verb::Denied { follow: true, .. } => denied::follow(&shared)?,
-        Verb::Flows(args) => return flows::run(&shared, args),
+        Verb::Flows(args) => return flows::run(&shared, &args),
         Verb::Ui(args) => ui::run(&shared, &args)?,
         Verb::Explain(args) => return explain::run(&shared, args),
         Verb::Macs => return rows::<MacRow>(&shared, Request::Macs),
@@ -121,20 +125,7 @@ pub(crate) fn run(cli: Cli, commit: &str) -> Result<ExitCode> {
             shared.show(&rotated, || rotated.text())?;
             return Ok(exit_code(rotated.is_done()));
         }
-        Verb::Plan(args) => {
-            let plan = policy::plan(|| agent(&shared), &args)?;
-            let is_compared = args.from.is_some();
-            shared.show(&plan, || {
-                if is_compared {
-                    table::comparison(&plan)
-                } else {
-                    table::plan(&plan, args.verbose || args.files.is_empty())
-                }
-            })?;
-            let is_harmless =
-                plan.verdicts.is_empty() && plan.connections.is_empty() && plan.outages.is_empty();
-            return Ok(exit_code(!args.check || is_harmless));
-        }
+        Verb::Plan(args) => return plan::run(&shared, &args),
         Verb::Policy { verb } => return policies(&shared, verb),
         Verb::Apply { files, wait, namespace, strict, dry_run, yes } => {
             let agent = agent(&shared)?;
@@ -143,16 +134,21 @@ pub(crate) fn run(cli: Cli, commit: &str) -> Result<ExitCode> {
                 say(format_args!(
                     "note: nothing is written; `tartan plan` shows the same preview, and has more options"
                 ));
-                let plan = policy::plan_of(&agent, objects)?;
-                return shared.show(&plan, || table::plan(&plan, false)).map(|()| ExitCode::SUCCESS);
+                return plan::of_objects(&shared, &agent, objects, &PlanArgs::default());
             }
             apply::apply(&agent, objects, wait, Prompt::new(yes), |applied| {
                 shared.show(&applied, || applied.iter().map(table::applied).collect())
             })?;
         }
-        Verb::Get { kind, name, namespace } => get::run(&shared, kind, name.as_deref(), namespace.as_ref())?,
+        Verb::Get { kind, name, namespace, .. } => {
+            get::run(&shared, kind, name.as_deref(), namespace.as_ref())?
+        }
         Verb::Delete { files, namespace, yes, .. } if !files.is_empty() => {
             return delete::all(&shared, &files, namespace, Prompt::new(yes));
+        }
+        Verb::Delete { kind: Some(kind), all: true, all_namespaces, namespace, yes, .. } => {
+            let namespace = namespace.map_or_else(|| "default".into(), String::from);
+            return delete::of_kind(&shared, kind, (!all_namespaces).then_some(&namespace), Prompt::new(yes));
         }
         Verb::Delete { kind, name, namespace, yes, .. } => {
             let (Some(kind), Some(name)) = (kind, name) else {
@@ -250,6 +246,7 @@ fn policies(shared: &Shared, verb: PolicyVerb) -> Result<ExitCode> {
     let agent = || agent(shared);
     match verb {
         PolicyVerb::Suggest(args) => policy::suggest::run(shared, &args),
+        PolicyVerb::Promote(args) => policy::promote::run(shared, &args),
         PolicyVerb::Lint { unused, .. } if unused.unused => policy::unused::run(shared, &unused),
         PolicyVerb::Lint { objects, .. } => {
             let findings = policy::lint(agent, &objects)?;

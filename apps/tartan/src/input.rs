@@ -6,6 +6,7 @@ pub(crate) mod kinds;
 pub(crate) mod listed_node;
 pub(crate) mod manifest;
 pub(crate) mod prompt;
+pub(crate) mod records;
 pub(crate) mod suggest;
 pub(crate) mod usage;
 pub(crate) mod workload;

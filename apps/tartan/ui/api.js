@@ -14,6 +14,7 @@
  * @property {string | null} policy_kind
  * @property {"ingress" | "egress" | null} direction
  * @property {number | null} rule
+ * @property {"allowed" | "denied" | null} staged_verdict
  */
 
 /**
@@ -21,6 +22,8 @@
  * @typedef {Decision & {
  *   id: string, source: Workload, destination: Workload, protocol: string, port: number | null, addresses: string[],
  *   connections: number, bytes_sent: number, bytes_received: number, first: string, last: string,
+ *   refused: number, unanswered: number, last_failure: string | null, failure: string | null,
+ *   is_match: boolean, is_needed: boolean, is_removed: [boolean, boolean], routine: "dns" | "probe" | "hub" | null,
  * }} Edge
  */
 
@@ -29,6 +32,7 @@
  * @typedef {Decision & {
  *   start: string | null, end: string | null, protocol: string, source: End, destination: End,
  *   policy_known: boolean, bytes_sent: number | null, bytes_received: number | null, path: string | null,
+ *   outcome: "established" | "refused" | "unanswered" | null,
  * }} Flow
  */
 

@@ -1,15 +1,16 @@
-// The panel beside the map: the denied edges, the edges of a selection, or the explanation of one edge.
+// The panel beside the map: the edges with a problem, the edges of a selection, or the explanation of one edge.
 
 import { html, placeholder } from "./dom.js";
-import { bytes, clock, counted, partyName, port, ruleName } from "./format.js";
+import { bytes, clock, counted, isStagedDenial, partyName, port, ruleName } from "./format.js";
 
 /** @import { Edge, Explanation, Rule, Workload } from "./api.js" */
 
 /** The most edges in a list. */
 const MAX_LISTED = 100;
+const IDENTIFYING_LABEL = /\b(app|name|instance|component|project|service)=/;
 
 /** @param {string} verdict */
-export const verdictChip = (verdict) => html("span", { class: `chip ${verdict === "denied" ? "bad" : "good"}` }, verdict);
+export const verdictChip = (verdict) => html("span", { class: `chip ${{ denied: "bad", allowed: "good" }[verdict] ?? "doubtful"}` }, verdict);
 
 /** @param {string} title @param {boolean} isClosable */
 const heading = (title, isClosable) =>
@@ -17,14 +18,20 @@ const heading = (title, isClosable) =>
     "div",
     { class: "card-head" },
     html("h2", {}, title),
-    isClosable && html("button", { type: "button", class: "link", "data-select": "", title: "Back to the denied traffic (Esc)" }, "← Back"),
+    isClosable && html("button", { type: "button", class: "link", "data-select": "", title: "Back to the whole map (Esc)" }, "← Back"),
   );
 
 /** @param {Edge} edge */
-const amount = (edge) => counted(edge.connections, edge.verdict === "denied" ? "attempt" : "connection");
+function amount(edge) {
+  const all = counted(edge.connections, edge.verdict === "denied" ? "attempt" : "connection");
+  return edge.failure === null ? all : `${Math.min(edge.refused + edge.unanswered, edge.connections).toLocaleString("en")} of ${all} failed`;
+}
 
 /** @param {Edge} edge */
-function cause({ verdict, direction, policy, policy_kind: kind }) {
+function cause(edge) {
+  const { verdict, direction, policy, policy_kind: kind, failure } = edge;
+  if (failure !== null) return [html("span", { class: "failure" }, failure)];
+  if (isStagedDenial(edge)) return [html("span", {}, "Allowed now, but staged policies would deny it")];
   const side = direction === "egress" ? "Egress" : "Ingress";
   return verdict === "denied" && policy ? [html("span", {}, `${side} denied by ${kind} ${policy}`)] : [verdictChip(verdict), policy && `by ${kind} ${policy}`];
 }
@@ -35,14 +42,14 @@ const withCode = (text) => text.split(/([^\s,;]+[=/][^\s,;]+)/).map((part, index
 /** @param {Edge[]} edges */
 function edgeList(edges) {
   const sorted = edges.toSorted(
-    (one, other) => other.verdict.localeCompare(one.verdict) || other.connections - one.connections || one.id.localeCompare(other.id),
+    (one, other) => Number(other.failure !== null) - Number(one.failure !== null) || other.verdict.localeCompare(one.verdict) || other.connections - one.connections || one.id.localeCompare(other.id),
   );
   const item = (/** @type {Edge} */ edge) =>
     html(
       "button",
       { type: "button", class: "item", "data-key": edge.id, "data-select": `edge:${edge.id}` },
       html("span", { class: "ends" }, html("span", {}, partyName(edge.source)), html("span", {}, `→ ${partyName(edge.destination)}`)),
-      html("span", { class: "facts" }, `${port(edge.port, edge.protocol)} · ${amount(edge)} · last at ${clock(edge.last)}`),
+      html("span", { class: "facts" }, `${port(edge.port, edge.protocol)} · ${amount(edge)} · last at ${clock((edge.failure && edge.last_failure) ?? edge.last)}`),
       html("span", { class: "facts" }, ...cause(edge), html("span", { class: "why" }, "Why?")),
     );
   const rest = edges.length - MAX_LISTED;
@@ -51,11 +58,16 @@ function edgeList(edges) {
 
 /** Returns the panel when nothing is selected. @param {Edge[]} edges */
 export function overview(edges) {
-  const denied = edges.filter((edge) => edge.verdict === "denied");
+  const section = (/** @type {string} */ title, /** @type {Edge[]} */ listed) =>
+    listed.length > 0 && html("section", { "data-key": title }, heading(`${title} (${listed.length})`, false), edgeList(listed));
+  const sections = [
+    section("Failing connections", edges.filter((edge) => edge.failure !== null)),
+    section("Denied traffic", edges.filter((edge) => edge.verdict === "denied")),
+    section("Staged policies would deny", edges.filter(isStagedDenial)),
+  ];
   return [
-    heading(denied.length ? `Denied traffic (${denied.length})` : "Denied traffic", false),
-    denied.length ? edgeList(denied) : html("p", { class: "hint" }, "No denied connection matches the filters."),
-    html("p", { class: "hint" }, "Select an arrow to see why its traffic is allowed or denied. Select a box to list its traffic."),
+    ...(sections.some(Boolean) ? sections : [heading("No failures or denials", false)]),
+    html("p", { class: "hint" }, "Select a box to see only its neighbors. Select an arrow to see why its traffic is allowed, denied or failing."),
   ];
 }
 
@@ -74,7 +86,7 @@ export function explanation(edge, answer) {
   const isCurrent = answer === null || (rule !== undefined && (rule && policyName(rule)) === edge.policy);
   const traffic = isDenied ? "" : `, ${bytes(edge.bytes_sent)} sent, ${bytes(edge.bytes_received)} received`;
   return [
-    heading(isDenied ? "Why is this denied?" : "Why is this allowed?", true),
+    heading(isDenied ? "Why is this denied?" : edge.failure ? "Why is this failing?" : "Why is this allowed?", true),
     html(
       "dl",
       {},
@@ -82,6 +94,8 @@ export function explanation(edge, answer) {
       ...fact("To", ...end(edge.destination)),
       ...fact("Port", port(edge.port, edge.protocol)),
       ...fact("Seen", `${amount(edge)}${traffic}, from ${clock(edge.first)} to ${clock(edge.last)}`),
+      ...(edge.failure ? fact("Failure", html("span", { class: "failure" }, edge.failure)) : []),
+      ...(isStagedDenial(edge) ? fact("Staged", "staged policies would deny this") : []),
       // The explanation names today's rule. The recorded one matters if that is missing or differs.
       ...(isCurrent ? [] : fact("Policy", edge.policy === null ? "none recorded" : `${edge.policy_kind} ${edge.policy}: ${ruleName(edge)}`)),
     ),
@@ -99,7 +113,9 @@ function evaluation(edge, { explanation: { verdict, reason, steps, problem }, po
   const hasChanged = (verdict === "deny") !== (edge.verdict === "denied");
   /** @type {Record<string, string>} */
   const outcomes = { allow: "allows it", deny: "denies it", pass: "passes it to the next tier", log: "logs it", none: "does not match" };
-  const hasMismatch = steps.some((step) => step.mismatch?.includes("="));
+  // A label can grant a client access. One that identifies a workload must not be given to another.
+  const grantsAccess = (/** @type {string} */ wanted) => wanted.includes("=") && !IDENTIFYING_LABEL.test(wanted);
+  const hasMismatch = steps.some(({ direction, mismatch }) => direction === "ingress" && grantsAccess(mismatch?.split("; ")[0] ?? ""));
   const rules = steps.filter((step) => step.rule.index !== null).map(({ direction, verdict, rule, mismatch }) =>
     html(
       "li",
@@ -117,7 +133,7 @@ function evaluation(edge, { explanation: { verdict, reason, steps, problem }, po
     problem && html("p", { class: "notice" }, problem),
     policy !== null && html("h3", {}, "To allow it", html("button", { type: "button", class: "link", "data-copy": policy }, "Copy policy")),
     policy !== null && html("p", {}, "The denial may be intended. If it is not:"),
-    policy !== null && html("ol", {}, hasMismatch && html("li", {}, "Give the pods the required label."), html("li", {}, `${hasMismatch ? "Or apply" : "Apply"} this policy, which adds one exception:`)),
+    policy !== null && html("ol", {}, hasMismatch && html("li", {}, "Give the client's pods the required label."), html("li", {}, `${hasMismatch ? "Or apply" : "Apply"} this policy, which adds one exception:`)),
     policy !== null && html("pre", { tabindex: 0 }, policy),
     verdict === "deny" && policy === null && html("p", { class: "hint" }, "No additional NetworkPolicy can allow exactly this connection. Change the deciding policy instead."),
     ...warnings.map((warning) => html("p", { class: "notice" }, warning)),

@@ -1,6 +1,7 @@
 // The page's filters, which are kept in its URL.
 
-import { partyName } from "./format.js";
+import { isStagedDenial } from "./format.js";
+import { touches } from "./graph.js";
 
 /** @import { Edge } from "./api.js" */
 
@@ -8,7 +9,7 @@ import { partyName } from "./format.js";
 const PERIODS_MS = { "1m": 60e3, "5m": 300e3, "1h": 3600e3, "24h": 86400e3, all: null };
 const DNS_PORT = 53;
 
-export const NO_FILTERS = { namespace: "", search: "", port: "", denied: "", dns: "" };
+export const NO_FILTERS = { namespace: "", search: "", port: "", denied: "", failed: "", dns: "", monitoring: "" };
 /** `selected` is `edge:`, `link:` or `box:`, followed by an ID. */
 const DEFAULTS = { ...NO_FILTERS, period: "5m", view: "traffic", selected: "" };
 
@@ -36,7 +37,7 @@ export function writeFilters(filters, isNavigation) {
 }
 
 /** @param {Filters} filters */
-export const hasFilters = (filters) => Boolean(filters.namespace || filters.search || filters.port || filters.denied);
+export const hasFilters = (filters) => Boolean(filters.namespace || filters.search || filters.port || filters.denied || filters.failed);
 
 /** @param {Filters} filters */
 export const periodOf = (filters) => PERIODS_MS[filters.period] ?? null;
@@ -44,37 +45,33 @@ export const periodOf = (filters) => PERIODS_MS[filters.period] ?? null;
 /** @param {Filters} filters */
 const hidesDns = (filters) => !filters.dns && Number(filters.port) !== DNS_PORT;
 
-/** Returns the query for the table of connections (`FlowQuery`). @param {Filters} filters */
+/** Returns the filters for `tartan ui` (`Filters` in data.rs). @param {Filters} filters */
 export const queryOf = (filters) => ({
   period_ms: periodOf(filters),
   denied: Boolean(filters.denied),
+  failed: Boolean(filters.failed),
   namespace: filters.namespace || null,
-  text: filters.search.trim() || null,
+  search: filters.search.trim(),
   port: Number(filters.port) || null,
   without_dns: hidesDns(filters),
+  without_node_probes: !filters.monitoring,
+  without_hubs: !filters.monitoring && !isSought(filters),
 });
 
+/** A search that does not only exclude may be for a client that is otherwise hidden. @param {Filters} filters */
+const isSought = (filters) => filters.search.split(/\s+/).some((word) => /^[^-!]/.test(word));
+
 /**
- * Returns the edges to draw, and the number of DNS connections that are folded away. Denied DNS is never hidden.
- * @param {import("./api.js").Traffic} traffic
+ * Returns the edges to draw, and those that are hidden as routine. Traffic with a problem is never hidden.
+ * @param {Edge[]} edges
  * @param {Filters} filters
  */
-export function selectEdges({ edges, flows }, filters) {
-  const text = filters.search.trim();
-  // An edge has no pod names or pod addresses, so a search for one finds its workload through the connections.
-  const ends = flows.flatMap((flow) => [flow.source, flow.destination]).filter((end) => end.kind === "pod");
-  const found = new Set(ends.filter((end) => `${end.namespace}/${end.pod} ${end.address}`.includes(text)).map(partyName));
-  const hasText = (/** @type {Edge} */ edge) =>
-    [edge.source, edge.destination].map(partyName).some((name) => name.includes(text) || found.has(name)) ||
-    edge.addresses.some((address) => address.includes(text));
-  const matching = edges.filter(
-    (edge) =>
-      (!filters.denied || edge.verdict === "denied") &&
-      (!filters.namespace || [edge.source.namespace, edge.destination.namespace].includes(filters.namespace)) &&
-      (!filters.port || edge.port === Number(filters.port)) &&
-      hasText(edge),
-  );
-  const isFolded = (/** @type {Edge} */ edge) => hidesDns(filters) && edge.port === DNS_PORT && edge.verdict === "allowed";
-  const folded = matching.filter(isFolded).reduce((sum, edge) => sum + edge.connections, 0);
-  return { edges: matching.filter((edge) => !isFolded(edge)), folded };
+export function selectEdges(edges, filters) {
+  const { without_dns: dns, without_node_probes: probe, without_hubs: hub } = queryOf(filters);
+  const focus = filters.selected.startsWith("box:") ? filters.selected.slice("box:".length) : null;
+  const hides = { dns, probe, hub: hub && focus === null };
+  const isHidden = (/** @type {Edge} */ edge) =>
+    edge.routine !== null && hides[edge.routine] && edge.verdict === "allowed" && !edge.failure && !isStagedDenial(edge);
+  const matching = edges.filter((edge) => edge.is_match && (focus === null || touches(edge, focus)));
+  return { edges: matching.filter((edge) => !isHidden(edge)), hidden: matching.filter(isHidden) };
 }

@@ -6,7 +6,7 @@ import { bytes, clock, partyName, port, ruleName } from "./format.js";
 
 /** @import { Edge, End, Flow } from "./api.js" */
 
-const COLUMNS = ["Started", "Source", "Destination", "Port", "Verdict", "Policy", "Sent", "Received", "State", "Path"];
+const COLUMNS = ["Started", "Source", "Destination", "Port", "Result", "Policy", "Sent", "Received", "State", "Path"];
 
 /** @param {Edge | Flow} traffic @param {number | null} port */
 const keyOf = ({ source, destination, protocol, verdict }, port) => [partyName(source), partyName(destination), protocol, port, verdict].join(" ");
@@ -36,7 +36,8 @@ export function flowTable(flows, edges) {
   const ids = new Map(edges.map((edge) => [keyOf(edge, edge.port), edge.id]));
   const row = (/** @type {Flow} */ flow) => {
     const id = ids.get(keyOf(flow, flow.destination.port));
-    const verdict = verdictChip(flow.verdict);
+    const verdict = verdictChip(flow.outcome === null || flow.outcome === "established" ? flow.verdict : flow.outcome);
+    const isStaged = flow.verdict === "allowed" && flow.staged_verdict === "denied";
     const isDenied = flow.verdict === "denied";
     return html(
       "tr",
@@ -45,7 +46,7 @@ export function flowTable(flows, edges) {
       endCell(flow.source),
       endCell(flow.destination),
       html("td", {}, port(flow.destination.port, flow.protocol)),
-      html("td", {}, id === undefined ? verdict : html("button", { type: "button", class: "plain", title: "Explain", "data-select": `edge:${id}` }, verdict, isDenied && html("span", { class: "why" }, " Why?"))),
+      html("td", {}, id === undefined ? verdict : html("button", { type: "button", class: "plain", title: "Explain", "data-select": `edge:${id}` }, verdict, isDenied && html("span", { class: "why" }, " Why?")), isStaged && html("span", { class: "detail staged" }, "staged: denied")),
       flow.policy === null ? html("td", { class: "muted" }, flow.policy_known ? "no policy applies" : "unknown") : twoLines(flow.policy, ruleName(flow)),
       html("td", { class: "number" }, bytes(flow.bytes_sent)),
       html("td", { class: "number" }, bytes(flow.bytes_received)),

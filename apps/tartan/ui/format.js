@@ -31,7 +31,10 @@ export function partyName(party) {
 
 /** @param {Edge} edge */
 export const edgeName = (edge) =>
-  `${partyName(edge.source)} to ${partyName(edge.destination)}, ${port(edge.port, edge.protocol)}, ${edge.verdict}`;
+  `${partyName(edge.source)} to ${partyName(edge.destination)}, ${port(edge.port, edge.protocol)}, ${edge.failure ?? edge.verdict}`;
+
+/** Returns true if staged policies would deny traffic that works today. @param {Edge} edge */
+export const isStagedDenial = (edge) => edge.is_needed && edge.staged_verdict === "denied";
 
 /** @param {Decision} decision */
 export function ruleName({ policy, rule, direction }) {

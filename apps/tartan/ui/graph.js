@@ -1,12 +1,14 @@
 // Turns edges into the boxes, groups and links of the map.
 
-import { counted, port } from "./format.js";
+import { counted, partyName, port } from "./format.js";
 
-/** @import { Edge, Party } from "./api.js" */
+/** @import { Edge } from "./api.js" */
 
-/** With more workloads or namespaces than this, the namespaces collapse. */
-const MAX_BOXES = 36;
+/** With more workloads or groups of pods than this, the groups collapse. */
+const MAX_BOXES = 60;
 const MAX_GROUPS = 6;
+const PROJECT = "com.docker.compose.project";
+const SERVICE = "com.docker.compose.service";
 
 /**
  * A workload, or a whole collapsed group.
@@ -16,6 +18,7 @@ const MAX_GROUPS = 6;
  * @property {string} group The ID of its group.
  * @property {string} groupName
  * @property {string | null} namespace
+ * @property {string | null} search The search that selects its group, if that is a Compose project.
  * @property {boolean} isCollapsed
  * @property {Set<string>} members The workloads that it stands for.
  * @property {Edge[]} edges
@@ -25,28 +28,50 @@ const MAX_GROUPS = 6;
  * The edges from one box to another that have the same verdict.
  * @typedef {{id: string, from: string, to: string, isDenied: boolean, edges: Edge[]}} Link
  * @typedef {{boxes: Map<string, Box>, links: Link[]}} Graph
+ * @typedef {{group: string, groupName: string, name: string, namespace: string | null, search: string | null}} Place
  */
 
-/** @param {Party} party @param {boolean} isClient */
-function identify(party, isClient) {
-  if (party.kind === "pod") return { group: `namespace ${party.namespace}`, groupName: party.namespace ?? "", name: party.workload ?? "" };
+/** @param {Edge} edge @param {boolean} isClient @returns {Place} */
+function identify(edge, isClient) {
+  const { kind, namespace, workload, node, labels } = isClient ? edge.source : edge.destination;
+  const [project, service] = [labels[PROJECT], labels[SERVICE]];
+  if (project && service) return { group: `project ${project}`, groupName: project, name: service, namespace, search: `${PROJECT}=${project}` };
+  const place = (/** @type {string} */ group, /** @type {string} */ groupName, /** @type {string} */ name) => ({ group, groupName, name, namespace, search: null });
+  const isRemoved = edge.is_removed[isClient ? 0 : 1];
+  if (kind === "pod") return place(`namespace ${namespace}`, namespace ?? "", isRemoved ? "removed containers" : workload ?? "");
   // Separate groups for clients and servers keep the traffic flowing from left to right.
   const role = isClient ? "clients" : "servers";
-  if (party.kind === "node") return { group: `node ${role}`, groupName: "Nodes", name: party.node ?? "" };
-  if (party.kind === "outside") return { group: `outside ${role}`, groupName: "Outside", name: `external ${role}` };
-  return { group: `unknown ${role}`, groupName: "Unknown", name: "unknown pods" };
+  if (kind === "node") return place(`node ${role}`, `Node ${role}`, node ?? "");
+  if (kind === "outside") return place(`outside ${role}`, `External ${role}`, "outside");
+  return place(`unknown ${role}`, `Unknown ${role}`, "unknown pods");
+}
+
+/** @param {Edge} edge */
+const placesOf = (edge) => [identify(edge, true), identify(edge, false)];
+
+/** Returns true if an end of the edge is in a box. @param {Edge} edge @param {string} id */
+export const touches = (edge, id) => placesOf(edge).some(({ group, name }) => id === `${group}/${name}` || id === group);
+
+/** Returns `NAMESPACE/NAME` if the selection is the box of one workload. @param {Edge[]} edges @param {string} selected */
+export function focusedWorkload(edges, selected) {
+  for (const edge of selected.startsWith("box:") ? edges : []) {
+    const end = placesOf(edge).findIndex(({ group, name }) => selected === `box:${group}/${name}`);
+    const party = [edge.source, edge.destination][end];
+    if (party?.kind === "pod" && !edge.is_removed[end]) return partyName(party);
+  }
+  return null;
 }
 
 /** @param {Edge[]} edges */
 export function needsCollapsing(edges) {
-  const ends = edges.flatMap((edge) => [identify(edge.source, true), identify(edge.destination, false)]);
-  const boxes = new Set(ends.map((end) => `${end.group}/${end.name}`));
-  return boxes.size > MAX_BOXES || new Set(ends.map((end) => end.group)).size > MAX_GROUPS;
+  const pods = edges.flatMap(placesOf).filter((place) => place.namespace !== null);
+  const [boxes, groups] = [new Set(pods.map((pod) => `${pod.group}/${pod.name}`)), new Set(pods.map((pod) => pod.group))];
+  return groups.size > MAX_GROUPS || (groups.size > 1 && boxes.size > MAX_BOXES);
 }
 
 /**
  * @param {Edge[]} edges
- * @param {(namespace: string | null) => boolean} isExpanded
+ * @param {(place: Place) => boolean} isExpanded
  * @returns {Graph}
  */
 export function buildGraph(edges, isExpanded) {
@@ -54,21 +79,21 @@ export function buildGraph(edges, isExpanded) {
   const boxes = new Map();
   /** @type {Map<string, Link>} */
   const links = new Map();
-  /** @param {Edge} edge @param {Party} party @param {boolean} isClient */
-  const addTo = (edge, party, isClient) => {
-    const { group, groupName, name } = identify(party, isClient);
-    const isCollapsed = !isExpanded(party.namespace);
+  /** @param {Edge} edge @param {boolean} isClient */
+  const addTo = (edge, isClient) => {
+    const place = identify(edge, isClient);
+    const { group, groupName, name, namespace, search } = place;
+    const isCollapsed = !isExpanded(place);
     const id = isCollapsed ? group : `${group}/${name}`;
-    const { namespace } = party;
     /** @type {Box} */
-    const box = boxes.get(id) ?? { id, name: isCollapsed ? groupName : name, group, groupName, namespace, isCollapsed, members: new Set(), edges: [] };
+    const box = boxes.get(id) ?? { id, name: isCollapsed ? groupName : name, group, groupName, namespace, search, isCollapsed, members: new Set(), edges: [] };
     box.members.add(name);
     if (box.edges.at(-1) !== edge) box.edges.push(edge);
     boxes.set(id, box);
     return box;
   };
   for (const edge of edges) {
-    const [from, to] = [addTo(edge, edge.source, true), addTo(edge, edge.destination, false)];
+    const [from, to] = [addTo(edge, true), addTo(edge, false)];
     if (from === to && from.isCollapsed) continue;
     const id = `${from.id} > ${to.id} ${edge.verdict}`;
     /** @type {Link} */
@@ -82,21 +107,29 @@ export function buildGraph(edges, isExpanded) {
 /** @param {Link} link */
 export const isDeniedAtSource = (link) => link.edges.every((edge) => edge.direction === "egress");
 
+/** @param {Link} link */
+export const isFailing = (link) => link.edges.some((edge) => edge.failure !== null);
+
+/** Returns the edges whose server is in a box. @param {Box} box */
+export const servedBy = (box) =>
+  box.edges.filter((edge) => {
+    const { group, name } = identify(edge, false);
+    return (box.isCollapsed ? group : `${group}/${name}`) === box.id;
+  });
+
 /** Returns the number of edges that a group's own policies deny. @param {Box} box */
 export function deniedBy(box) {
-  const denying = (/** @type {Edge} */ edge) => (edge.direction === "egress" ? identify(edge.source, true) : identify(edge.destination, false));
+  const denying = (/** @type {Edge} */ edge) => identify(edge, edge.direction === "egress");
   return box.edges.filter((edge) => edge.verdict === "denied" && denying(edge).group === box.group).length;
 }
 
 /** Returns the second line of a box: its denials, its size, or the ports that it serves. @param {Box} box */
 export function subtitle(box) {
+  const failure = servedBy(box).find((edge) => edge.failure !== null)?.failure;
+  if (failure) return failure.startsWith("refused") ? "refuses" : "no answer";
   const denied = box.isCollapsed ? box.edges.filter((edge) => edge.verdict === "denied").length : 0;
   if (denied > 0) return deniedBy(box) > 0 ? `blocks ${counted(deniedBy(box), "flow")}` : `${counted(denied, "flow")} blocked`;
   if (box.isCollapsed) return box.namespace === null ? [...box.members].join(", ") : counted(box.members.size, "workload");
-  const served = box.edges.filter((edge) => {
-    const { group, name } = identify(edge.destination, false);
-    return `${group}/${name}` === box.id;
-  });
-  const ports = [...new Set(served.map((edge) => port(edge.port, edge.protocol)))];
+  const ports = [...new Set(servedBy(box).map((edge) => port(edge.port, edge.protocol)))];
   return ports.length > 2 ? counted(ports.length, "port") : ports.join(", ");
 }

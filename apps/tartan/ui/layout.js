@@ -10,6 +10,11 @@
  * @typedef {[string, string]} Arrow
  */
 
+/** In a group of up to this size, each rank has its own column. */
+const MAX_SMALL_GROUP = 12;
+/** A larger group takes another column only if that leaves this many rows. */
+const MIN_ROWS = 5;
+
 /** @param {number[]} numbers */
 const mean = (numbers) => (numbers.length ? numbers.reduce((sum, number) => sum + number) / numbers.length : null);
 
@@ -123,7 +128,9 @@ export class Layout {
     const groups = [...members].map(([id, boxes]) => {
       const ranks = rank(boxes.map((box) => box.id), arrows.filter((arrow) => arrow.every((end) => groupOf(end) === id)));
       const lane = Math.floor((groupRanks.get(id) ?? 0) * Math.min(1, maxColumns / laneCount));
-      return { id, boxes, ranks, depth: Math.max(...ranks.values()) + 1, lane };
+      const depth = Math.max(...ranks.values()) + 1;
+      const isLarge = boxes.length > MAX_SMALL_GROUP;
+      return { id, boxes, ranks, depth: isLarge ? Math.min(maxColumns, Math.ceil(boxes.length / MIN_ROWS)) : depth, isLarge, lane };
     });
     const lanes = [...Map.groupBy(groups.sort((one, other) => one.lane - other.lane), (group) => group.lane).values()].map((groups) => ({
       groups,
@@ -136,9 +143,12 @@ export class Layout {
     }
     let column = 0;
     for (const { groups, columns } of lanes) {
-      for (const { boxes, ranks, depth } of groups) {
-        const offset = (/** @type {Box} */ box) => Math.floor((ranks.get(box.id) ?? 0) * Math.min(1, columns / depth));
-        this.#placeGroup(Map.groupBy(boxes, offset), column, Math.min(columns, depth));
+      for (const { boxes, ranks, depth, isLarge } of groups) {
+        const [used, rankOf] = [Math.min(columns, depth), (/** @type {Box} */ box) => ranks.get(box.id) ?? 0];
+        // A large group fills its columns evenly, in the order of the ranks.
+        const offset = (/** @type {Box} */ box, /** @type {number} */ index) =>
+          Math.floor(isLarge ? (index * used) / boxes.length : rankOf(box) * Math.min(1, columns / depth));
+        this.#placeGroup(Map.groupBy(boxes.toSorted((one, other) => rankOf(one) - rankOf(other)), offset), column, used);
       }
       column += columns;
     }

@@ -6,6 +6,7 @@ import { byId, html, placeholder, update } from "./dom.js";
 import { NO_FILTERS, hasFilters, periodOf, queryOf, readFilters, selectEdges, writeFilters } from "./filters.js";
 import { belongsTo, flowTable } from "./flows.js";
 import { clock, counted, partyName } from "./format.js";
+import { focusedWorkload } from "./graph.js";
 import { TrafficMap } from "./map.js";
 import { nodeCards } from "./nodes.js";
 import { Poller } from "./poller.js";
@@ -18,10 +19,16 @@ const TYPING_PAUSE_MS = 200;
 let filters = readFilters();
 let isPaused = false;
 let typingTimer = 0;
+/** True from a change of the filters until their answer arrives. */
+let needsNewLayout = false;
 const form = /** @type {HTMLFormElement} */ (byId("filters"));
 const map = new TrafficMap(byId("map"));
 /** @type {Poller<Traffic>} */
-const traffic = new Poller(() => fetchTraffic(trafficQuery()), 2000, render);
+const traffic = new Poller(() => fetchTraffic(trafficQuery()), 2000, () => {
+  if (needsNewLayout) map.reset();
+  needsNewLayout = false;
+  render();
+});
 const nodes = new Poller(fetchNodes, 3000, render);
 const explained = new Poller(() => fetchExplanation(filters.selected.slice("edge:".length), periodOf(filters)), 10000, render);
 
@@ -30,12 +37,13 @@ const showsNodes = () => filters.view === "nodes";
 /** @returns {Edge | undefined} */
 const selectedEdge = () => traffic.data?.edges.find((edge) => `edge:${edge.id}` === filters.selected);
 
-/** While an edge is selected, the table shows its connections. */
+/** While an edge or a workload is selected, the table shows its connections. */
 function trafficQuery() {
   const [query, edge] = [queryOf(filters), selectedEdge()];
-  if (!edge) return query;
-  const pod = [edge.source, edge.destination].find((end) => end.kind === "pod");
-  return { ...query, denied: edge.verdict === "denied", port: edge.port, text: query.text ?? (pod ? partyName(pod) : null) };
+  const pod = edge && [edge.source, edge.destination].find((end) => end.kind === "pod");
+  if (edge) return { ...query, selection: { workload: pod ? partyName(pod) : null, port: edge.port, denied: edge.verdict === "denied" } };
+  const workload = focusedWorkload(traffic.data?.edges ?? [], filters.selected);
+  return workload === null ? query : { ...query, selection: { workload, port: null, denied: false } };
 }
 
 function poll() {
@@ -62,8 +70,10 @@ function follow() {
   const previous = filters;
   filters = readFilters();
   if (filters.selected !== previous.selected) explain();
+  const focusOf = (/** @type {Filters} */ { selected }) => (selected.startsWith("box:") ? selected : "");
+  if (focusOf(filters) !== focusOf(previous)) map.reset();
   if (JSON.stringify([queryOf(filters), filters.view]) !== JSON.stringify([queryOf(previous), previous.view])) {
-    map.reset();
+    needsNewLayout = true;
     traffic.stop();
     clearTimeout(typingTimer);
     typingTimer = setTimeout(poll, filters.search === previous.search && filters.port === previous.port ? 0 : TYPING_PAUSE_MS);
@@ -123,18 +133,20 @@ function renderFilters() {
 
 /** @param {Traffic} data */
 function renderTraffic(data) {
-  const { edges, folded } = selectEdges(data, filters);
+  const { edges, hidden } = selectEdges(data.edges, filters);
   const empty = () =>
     hasFilters(filters)
       ? placeholder("No connection matches the filters", "Clear a filter, or choose a longer period.")
       : placeholder("No connections in this period", "Connections appear here a few seconds after a pod makes them.");
-  if (edges.length > 0) map.show(edges, filters.namespace, filters.selected);
+  if (edges.length > 0) map.show(edges, filters);
   else map.showMessage(empty());
   const seconds = Math.round((Date.parse(data.reach.until) - Date.parse(data.reach.since)) / 1000);
+  const hiddenName = (/** @type {Edge} */ { routine, source }) => (routine === "dns" ? "DNS" : routine === "probe" ? "node probes" : source.workload);
   const notes = [
-    edges.length > 0 && map.isCollapsed && !filters.namespace && "Each box is a namespace. Point at one to trace its traffic, or select it.",
+    edges.length > 0 && map.isCollapsed && !filters.namespace && "Each box is a group. Point at one to trace its traffic, or select it.",
     seconds < 60 && filters.period !== "1m" && `Only ${seconds} s of data so far.`,
-    folded > 0 && `${counted(folded, "allowed DNS lookup")} hidden.`,
+    filters.selected.startsWith("box:") && "Showing only the neighbors of the selection. Esc shows all.",
+    hidden.length > 0 && `Hidden while working: ${[...new Set(hidden.map(hiddenName))].sort().join(", ")}.`,
   ];
   update(byId("map-note"), notes.filter(Boolean).join(" "));
   const { since, nodes, missing, lost_events: lost } = data.reach;
@@ -159,15 +171,19 @@ function edgeLists(visible) {
 
 /** Does what the `data-` attribute of an element asks for. @param {Element} target */
 function activate(target) {
-  const [selected, namespace, view, copy] = ["select", "namespace", "view", "copy"].map((name) =>
+  const [selected, namespace, search, zoom, view, copy] = ["select", "namespace", "search", "zoom", "view", "copy"].map((name) =>
     target.closest(`[data-${name}]`)?.getAttribute(`data-${name}`),
   );
   if (typeof selected === "string") {
-    change({ selected });
+    change({ selected }, selected.startsWith("box:"));
     byId("details").scrollTop = 0;
     byId("details").focus();
   } else if (namespace) {
     change({ namespace, selected: "" }, true);
+  } else if (search) {
+    change({ search, selected: "" }, true);
+  } else if (zoom) {
+    map.zoomBy(zoom === "fit" ? null : Number(zoom));
   } else if (view) {
     change({ view }, true);
   } else if (copy) {
@@ -197,6 +213,11 @@ document.addEventListener("keydown", (event) => {
 });
 form.addEventListener("submit", (event) => event.preventDefault());
 form.addEventListener("input", () => change({ ...NO_FILTERS, ...Object.fromEntries(new FormData(form)) }));
+byId("map").addEventListener("wheel", (event) => {
+  if (!event.ctrlKey) return;
+  event.preventDefault();
+  map.zoomBy(event.deltaY < 0 ? 1.1 : 1 / 1.1);
+}, { passive: false });
 byId("clear").addEventListener("click", () => change({ ...NO_FILTERS, selected: "" }, true));
 byId("pause").addEventListener("click", () => {
   isPaused = !isPaused;

@@ -1,21 +1,25 @@
 // Draws the map: namespaces as frames, workloads as boxes, and their traffic as arrows.
 
 import { html, svg, update } from "./dom.js";
-import { edgeName } from "./format.js";
-import { buildGraph, deniedBy, isDeniedAtSource, needsCollapsing, subtitle } from "./graph.js";
+import { edgeName, isStagedDenial } from "./format.js";
+import { buildGraph, deniedBy, isDeniedAtSource, isFailing, needsCollapsing, servedBy, subtitle } from "./graph.js";
 import { Layout } from "./layout.js";
 import { cornerOf, route } from "./routes.js";
+import { columnsFor, fittingZoom, sizesFor } from "./sizes.js";
 
 /** @import { Edge } from "./api.js" */
-/** @import { Box, Graph } from "./graph.js" */
+/** @import { Box, Graph, Link } from "./graph.js" */
 /** @import { Metrics, Route } from "./routes.js" */
+/** @import { Filters } from "./filters.js" */
 
-/** Sizes in pixels, for a map with frames and for a grid of collapsed namespaces. */
-const FRAMED = { minPitch: 160, maxPitch: 280, gap: 52, rowPitch: 84, height: 48, top: 52 };
-const COLLAPSED = { minPitch: 136, maxPitch: 220, gap: 25, rowPitch: 60, height: 46, top: 8 };
 const FRAME = { padding: 14, title: 38 };
 /** With more allowed links than this, they are faint until the user points at a box. */
 const MAX_STRONG_LINKS = 60;
+/** The widths of the links with the least and the most bytes. */
+const LINE = { min: 1, max: 4.5 };
+const ZOOM = { min: 0.3, max: 3 };
+/** The room for the legend and the page's margin below the map. */
+const FOOTER_HEIGHT = 68;
 
 export class TrafficMap {
   /** @type {Graph} */
@@ -28,6 +32,10 @@ export class TrafficMap {
   /** The box that the user points at. */
   #hovered = "";
   #selected = "";
+  #sizes = sizesFor([]);
+  /** The zoom that the user has chosen, or null to fit the window. @type {number | null} */
+  #chosenZoom = null;
+  #zoom = 1;
 
   /** @param {HTMLElement} element */
   constructor(element) {
@@ -44,9 +52,16 @@ export class TrafficMap {
     }
   }
 
-  /** The width for the columns. Links within the last one need some room on its right. */
-  get #width() {
-    return this.#element.clientWidth - 12;
+  /** The room in the window. Links within the last column need some on its right. */
+  get #room() {
+    const top = this.#element.getBoundingClientRect().top + scrollY;
+    return { width: this.#element.offsetWidth - 12, height: innerHeight - top - FOOTER_HEIGHT };
+  }
+
+  /** Multiplies the zoom by a factor. Null fits the map to the window. @param {number | null} factor */
+  zoomBy(factor) {
+    this.#chosenZoom = factor === null ? null : Math.min(ZOOM.max, Math.max(ZOOM.min, this.#zoom * factor));
+    if (this.#layout) this.#draw(this.#layout);
   }
 
   /** Makes the next drawing choose new positions. */
@@ -61,13 +76,18 @@ export class TrafficMap {
     update(this.#element, message);
   }
 
-  /** @param {Edge[]} edges @param {string} namespace The namespace that never collapses. @param {string} selected */
-  show(edges, namespace, selected) {
+  /** The group that the filters select never collapses. @param {Edge[]} edges @param {Filters} filters */
+  show(edges, { namespace, search, selected }) {
     const isCrowded = needsCollapsing(edges);
     if (!this.#layout || (isCrowded && !this.isCollapsed)) [this.#layout, this.isCollapsed] = [null, isCrowded];
-    this.graph = buildGraph(edges, (other) => !this.isCollapsed || other === namespace);
-    const { minPitch } = this.isCollapsed && !namespace ? COLLAPSED : FRAMED;
-    this.#layout ??= new Layout(this.graph, Math.max(3, Math.floor(this.#width / minPitch)));
+    const words = search.split(/\s+/);
+    const isChosen = (/** @type {import("./graph.js").Place} */ place) =>
+      place.namespace === namespace || (place.search !== null && words.includes(place.search)) || selected.startsWith(`box:${place.group}/`);
+    this.graph = buildGraph(edges, (place) => !this.isCollapsed || isChosen(place));
+    const sizes = sizesFor([...this.graph.boxes.values()]);
+    // Boxes keep their size, and so their place, unless a new name needs more room.
+    if (!this.#layout || sizes.minPitch > this.#sizes.minPitch) this.#sizes = sizes;
+    this.#layout ??= new Layout(this.graph, columnsFor(this.graph.boxes.size, sizes, this.#room));
     this.#layout.extend(this.graph);
     this.#selected = selected;
     this.#draw(this.#layout);
@@ -75,8 +95,8 @@ export class TrafficMap {
 
   /** @param {Layout} layout @returns {Metrics} */
   #measure(layout) {
-    const { minPitch, maxPitch, gap, rowPitch, height, top } = layout.isGrid ? COLLAPSED : FRAMED;
-    const available = this.#width;
+    const { minPitch, maxPitch, gap, rowPitch, height, top } = this.#sizes;
+    const available = this.#room.width;
     const columnPitch = Math.max(minPitch, Math.min(maxPitch, Math.floor(available / layout.columns)));
     const width = Math.round(columnPitch - (gap * columnPitch) / minPitch);
     const left = Math.max(0, (available - layout.columns * columnPitch) / 2) + (columnPitch - width) / 2;
@@ -90,20 +110,25 @@ export class TrafficMap {
     const cells = new Map([...layout.cells].filter(([id]) => this.graph.boxes.has(id)));
     const framed = [...new Map(boxes.filter((box) => !box.isCollapsed).map((box) => [box.group, box])).values()];
     const titles = framed.flatMap((box) => layout.areas.get(box.group) ?? []);
-    const routes = route(this.graph.links.toSorted((one, other) => Number(other.isDenied) - Number(one.isDenied)), cells, titles, metrics);
+    const routes = route(this.graph.links.toSorted((one, other) => Number(hasProblem(other)) - Number(hasProblem(one))), cells, titles, metrics);
     const emphasized = new Set(routes.filter((route) => this.#isEmphasized(route)));
     const related = new Set([...emphasized].flatMap(({ link }) => [link.from, link.to]));
     const width = metrics.left + layout.columns * metrics.columnPitch - (metrics.columnPitch - metrics.width) / 2;
     const height = metrics.top + layout.rows * metrics.rowPitch + (layout.isGrid ? 0 : 12);
     const classes = ["canvas", routes.length > MAX_STRONG_LINKS && "dense", emphasized.size > 0 && "focused"];
-    const lines = routes.toReversed().map((route) => drawLink(route, emphasized.has(route)));
+    const busiest = Math.max(1, ...this.graph.links.map(bytesOf));
+    const lineWidth = (/** @type {Link} */ link) => LINE.min + (LINE.max - LINE.min) * Math.sqrt(bytesOf(link) / busiest);
+    const lines = routes.toReversed().map((route) => drawLink(route, emphasized.has(route), lineWidth(route.link)));
+    this.#zoom = this.#chosenZoom ?? fittingZoom({ width, height }, this.#room);
+    this.#element.style.maxHeight = this.#chosenZoom === null ? "" : `${this.#room.height + 12}px`;
+    const style = `width:${Math.floor(width)}px;height:${height}px;zoom:${this.#zoom.toFixed(3)};--name-size:${this.#sizes.fontSize}px`;
     update(
       this.#element,
       html(
         "div",
-        { class: classes.filter(Boolean).join(" "), style: `width:${Math.floor(width)}px;height:${height}px` },
+        { class: classes.filter(Boolean).join(" "), style },
         html("div", {}, ...framed.map((box) => drawFrame(box, layout, metrics))),
-        svg("svg", { width: Math.floor(width), height }, svg("defs", {}, ...["allowed", "denied", "emphasized"].map(drawArrowhead)), svg("g", {}, ...lines)),
+        svg("svg", { width: Math.floor(width), height }, svg("defs", {}, ...["allowed", "denied", "failing", "staged", "emphasized"].map(drawArrowhead)), svg("g", {}, ...lines)),
         html("div", {}, ...boxes.map((box) => drawBox(box, layout, metrics, related.has(box.id)))),
       ),
     );
@@ -112,7 +137,7 @@ export class TrafficMap {
   /** @param {Route} route */
   #isEmphasized({ link }) {
     if (this.#hovered) return link.from === this.#hovered || link.to === this.#hovered;
-    const names = [`link:${link.id}`, `box:${link.from}`, `box:${link.to}`, ...link.edges.map((edge) => `edge:${edge.id}`)];
+    const names = [`link:${link.id}`, ...link.edges.map((edge) => `edge:${edge.id}`)];
     return names.includes(this.#selected);
   }
 }
@@ -125,29 +150,44 @@ const drawArrowhead = (kind) =>
     svg("path", { d: "M0,0 L8,4 L0,8 Z" }),
   );
 
-/** @param {Route} route @param {boolean} isEmphasized */
-function drawLink({ link, path, stop }, isEmphasized) {
+/** @param {Link} link */
+const bytesOf = (link) => link.edges.reduce((sum, edge) => sum + edge.bytes_sent + edge.bytes_received, 0);
+
+/** @param {Link} link */
+const problemOf = (link) => (link.isDenied ? "denied" : isFailing(link) ? "failing" : link.edges.some(isStagedDenial) ? "staged" : null);
+
+/** @param {Link} link */
+const hasProblem = (link) => problemOf(link) !== null;
+
+/** @param {Route} route @param {boolean} isEmphasized @param {number} width */
+function drawLink({ link, path, stop }, isEmphasized, width) {
   const [first] = link.edges;
   const isSingle = first && link.edges.length === 1;
   const name = link.edges.slice(0, 5).map(edgeName).join("\n") + (link.edges.length > 5 ? "\n…" : "");
-  const verdict = link.isDenied ? "denied" : "allowed";
-  const endsInSign = stop !== null && !isDeniedAtSource(link);
+  const problem = problemOf(link);
+  const endsInSign = stop !== null && !(link.isDenied && isDeniedAtSource(link));
+  const classes = ["edge", link.isDenied ? "denied" : "allowed", link.isDenied ? null : problem ?? "working", isEmphasized && "emphasized"];
+  const head = `url(#arrow-${problem ?? (isEmphasized ? "emphasized" : "allowed")})`;
+  const sign = link.isDenied ? "M-3,-3 L3,3 M-3,3 L3,-3" : "M0,-4 L0,1 M0,4 L0,4.1";
   return svg(
     "g",
     {
       "data-key": link.id,
       "data-select": isSingle ? `edge:${first.id}` : `link:${link.id}`,
-      class: `edge ${verdict}${isEmphasized ? " emphasized" : ""}`,
+      class: classes.filter(Boolean).join(" "),
       role: "button",
-      // The keyboard reaches allowed edges through their boxes.
-      tabindex: link.isDenied ? 0 : null,
+      // The keyboard reaches working edges through their boxes.
+      tabindex: problem === null ? null : 0,
     },
     svg("title", {}, name),
     svg("path", { class: "target", d: path }),
-    svg("path", { class: "line", d: path, "marker-end": !endsInSign && `url(#arrow-${isEmphasized && !link.isDenied ? "emphasized" : verdict})` }),
-    stop && svg("g", { class: "stop", transform: `translate(${stop.x},${stop.y})` }, svg("circle", { r: 8 }), svg("path", { d: "M-3,-3 L3,3 M-3,3 L3,-3" })),
+    svg("path", { class: "line", d: path, "stroke-width": Math.max(width, problem ? 2 : 0).toFixed(1), "marker-end": !endsInSign && head }),
+    stop && svg("g", { class: "stop", transform: `translate(${stop.x},${stop.y})` }, svg("circle", { r: 8 }), svg("path", { d: sign })),
   );
 }
+
+/** Returns the attributes of a button that shows only a box's group. @param {Box} box */
+const opening = (box) => (box.search === null ? { "data-namespace": box.namespace } : { "data-search": box.search });
 
 /** @param {Box} box A member of the group. @param {Layout} layout @param {Metrics} metrics */
 function drawFrame(box, layout, metrics) {
@@ -158,7 +198,7 @@ function drawFrame(box, layout, metrics) {
   const height = (area.rows - 1) * metrics.rowPitch + metrics.height + FRAME.padding + FRAME.title;
   const title = box.namespace === null
     ? html("span", { class: "title" }, box.groupName)
-    : html("button", { type: "button", class: "title", "data-namespace": box.namespace, title: `Show only namespace ${box.namespace}` }, box.groupName);
+    : html("button", { type: "button", class: "title", ...opening(box), title: `Show only ${box.groupName}` }, box.groupName);
   const style = `left:${x - FRAME.padding}px;top:${y - FRAME.title}px;width:${width}px;height:${height}px`;
   return html("div", { "data-key": box.group, class: box.namespace === null ? "frame foreign" : "frame", style }, title);
 }
@@ -170,7 +210,8 @@ function drawBox(box, layout, metrics, isRelated) {
   const { x, y } = cornerOf(cell, metrics);
   const denied = box.edges.filter((edge) => edge.verdict === "denied").length;
   const opens = box.isCollapsed && box.namespace !== null;
-  const classes = ["box", box.isCollapsed && "collapsed", isRelated && "related", denied > 0 && "has-denials", deniedBy(box) > 0 && "denies"];
+  const isDown = servedBy(box).some((edge) => edge.failure !== null);
+  const classes = ["box", box.isCollapsed && "collapsed", isRelated && "related", denied > 0 && "has-denials", deniedBy(box) > 0 && "denies", isDown && "failing"];
   return html(
     "button",
     {
@@ -178,9 +219,9 @@ function drawBox(box, layout, metrics, isRelated) {
       "data-key": box.id,
       "data-box": box.id,
       "data-select": opens ? null : `box:${box.id}`,
-      "data-namespace": opens ? box.namespace : null,
+      ...(opens ? opening(box) : {}),
       class: classes.filter(Boolean).join(" "),
-      title: opens ? `Open namespace ${box.name}` : `${box.groupName}/${box.name}`,
+      title: opens ? `Open ${box.name}` : `${box.groupName}/${box.name}`,
       style: `left:${x}px;top:${y}px;width:${metrics.width}px;height:${metrics.height}px`,
     },
     html("span", { class: "name" }, box.name),

@@ -1,6 +1,6 @@
 // Computes the curve of each link. Curves run between the boxes, never behind one.
 
-import { isDeniedAtSource } from "./graph.js";
+import { isDeniedAtSource, isFailing } from "./graph.js";
 
 /** @import { Link } from "./graph.js" */
 /** @import { Cell } from "./layout.js" */
@@ -9,7 +9,7 @@ import { isDeniedAtSource } from "./graph.js";
  * The sizes of the grid, in pixels.
  * @typedef {{left: number, top: number, columnPitch: number, rowPitch: number, width: number, height: number}} Metrics
  * @typedef {{x: number, y: number}} Point
- * @typedef {{link: Link, path: string, stop: Point | null}} Route `stop` marks the end at which a link is denied.
+ * @typedef {{link: Link, path: string, stop: Point | null}} Route `stop` marks the end at which a link is denied or fails.
  */
 
 /** The room for an arrowhead. */
@@ -78,14 +78,14 @@ export function route(links, cells, titles, metrics) {
   const stops = [];
   /** Returns the place for a link's sign, unless another is there. @param {Link} link @param {Point} stop */
   const claim = (link, stop) => {
-    if (!link.isDenied || stops.some(({ x, y }) => Math.max(Math.abs(x - stop.x), Math.abs(y - stop.y)) < SIGN)) return null;
+    if (!(link.isDenied || isFailing(link)) || stops.some(({ x, y }) => Math.max(Math.abs(x - stop.x), Math.abs(y - stop.y)) < SIGN)) return null;
     stops.push(stop);
     return stop;
   };
   return ways.map(({ link, direction, start, end }) => {
     const edgeOf = (/** @type {typeof start} */ { cell, side }) => cornerOf(cell, metrics).x + (side > 0 ? width : 0);
     const [x1, y1, x2, y2] = [edgeOf(start), start.y, edgeOf(end) + end.side * ARROW, end.y];
-    const denying = isDeniedAtSource(link) ? start : end;
+    const denying = link.isDenied && isDeniedAtSource(link) ? start : end;
     const stop = claim(link, { x: edgeOf(denying) + (denying.side * SIGN) / 2, y: denying.y });
     if (direction === 0) {
       const bulge = x1 + Math.min(gap * 0.8, 24 + 5 * Math.abs(start.cell.row - end.cell.row));

@@ -22,7 +22,7 @@ use crate::cluster::{ClusterBackend, ClusterSync, Exit};
 use crate::conntrack::Conntrack;
 use crate::denials::DenialLog;
 use crate::event::{Event, Events};
-use crate::flows::FlowLog;
+use crate::flows::{Archive, FlowLog};
 use crate::health::{HealthPublisher, Prober};
 use crate::installation::Installation;
 use crate::kernel::{Freshness, KernelSync, Needs, NodeKernel, UplinkConfig};
@@ -162,6 +162,16 @@ impl<K: NodeKernel> Agent<K> {
         self.names.clients()
     }
 
+    /// Makes the flow log start from its history, and report the archive's state.
+    pub(crate) fn keep_flows_in(&mut self, archive: Arc<Archive>) {
+        self.flows.archive = Some(archive);
+    }
+
+    /// Saves the flow log, after the event loop has ended.
+    pub(crate) fn save_flows(&mut self) {
+        self.flows.save(self.state.world());
+    }
+
     /// Runs the event loop until a signal arrives or the node leaves its cluster. SIGHUP requests a restart if
     /// `may_restart` returns true, and is ignored otherwise.
     ///
@@ -198,6 +208,7 @@ impl<K: NodeKernel> Agent<K> {
                 ControlFlow::Continue(()) => {}
                 ControlFlow::Break(Exit::Left) => {
                     info!("this node has left the cluster; it rejoins if the agent is started again");
+                    self.flows.archive = None;
                     return Ok(End::Stop);
                 }
                 ControlFlow::Break(Exit::MeshChanged) => {

@@ -1,7 +1,12 @@
 //! The flow log: records this node's connections while a network sets `flowLog: true`.
 
+mod archive;
+mod counters;
+mod export;
+mod history;
 mod recorder;
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tartan_api::flows::FlowLogStatus;
@@ -11,12 +16,15 @@ use tartan_decide::World;
 use tartan_decide::query::{self, NoFlowLog};
 use tracing::{info, warn};
 
-pub(crate) use recorder::{Recorder, Source};
+pub(crate) use archive::Archive;
+pub(crate) use history::SAVE_INTERVAL;
+pub(crate) use recorder::Recorder;
 
 use crate::kernel::NodeKernel;
-use crate::monitor::{Context, Monitored, Samples};
+use crate::monitor::{Conditions, Context, Monitored, Samples};
 use crate::poll::PollSet;
 use crate::reply::{error_chain, failure};
+use crate::state::unix_micros;
 
 /// Delay before a failed start of the recorder is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -35,11 +43,28 @@ enum State {
 /// Starts and stops the [`Recorder`].
 pub(crate) struct FlowLog {
     state: State,
+    /// `None` in a simulated agent.
+    pub(crate) archive: Option<Arc<Archive>>,
 }
 
 impl FlowLog {
     pub(crate) fn new() -> FlowLog {
-        FlowLog { state: State::Starting }
+        FlowLog { state: State::Starting, archive: None }
+    }
+
+    /// Saves the history and exports the last records. Call this when the agent stops.
+    pub(crate) fn save(&mut self, world: &World) {
+        let (State::Active(recorder), Some(archive)) = (&mut self.state, &self.archive) else { return };
+        let mut report = |query| {
+            let warn =
+                |failure: &Failure| warn!("the flow log's latest connections are not saved: {failure}");
+            recorder.last_report(world, query).inspect_err(warn).ok()
+        };
+        report(Archive::sums_query()).iter().for_each(|report| archive.save_sums(report, true));
+        if let Some(report) = archive.records_query(unix_micros() / 1000).and_then(report) {
+            // A connection is exported when it is seen for the second time.
+            (0..2).for_each(|_| archive.export(&report, || None));
+        }
     }
 
     pub(crate) fn register<'a>(&'a self, polls: &mut PollSet<'a>) {
@@ -74,19 +99,20 @@ impl FlowLog {
             (Ok(_), State::Failed { retry_at, .. }) if now < *retry_at => {}
             (Ok(ranges), previous) => {
                 let has_failed = matches!(previous, State::Failed { .. });
-                self.state = match Recorder::start(kernel, world, ranges, now) {
-                    Ok(recorder) => {
-                        info!("the flow log is active");
-                        State::Active(Box::new(recorder))
-                    }
-                    Err(error) => {
-                        let reason = error_chain(&error);
-                        if !has_failed {
-                            warn!("the flow log is inactive: {reason}");
+                self.state =
+                    match Recorder::start(kernel, world, ranges, || self.archive.as_ref()?.load(), now) {
+                        Ok(recorder) => {
+                            info!("the flow log is active");
+                            State::Active(Box::new(recorder))
                         }
-                        State::Failed { reason, retry_at: now + RETRY_INTERVAL }
-                    }
-                };
+                        Err(error) => {
+                            let reason = error_chain(&error);
+                            if !has_failed {
+                                warn!("the flow log is inactive: {reason}");
+                            }
+                            State::Failed { reason, retry_at: now + RETRY_INTERVAL }
+                        }
+                    };
             }
             (Err(reason), _) => self.state = State::Disabled(reason),
         }
@@ -124,9 +150,14 @@ impl FlowLog {
 }
 
 impl Monitored for FlowLog {
+    fn conditions(&self, _: &Context<'_>, out: &mut Conditions) {
+        self.archive.iter().filter(|_| self.recorder().is_ok()).for_each(|archive| archive.conditions(out));
+    }
+
     fn metrics(&self, _: &Context<'_>, out: &mut Samples) {
         let FlowLogStatus { active, lost_events, .. } = self.status();
         out.gauge("flow_log_active", "1 if the node records connections", &[], active);
         out.counter("flow_log_lost_events", "Conntrack events that were not read in time", &[], lost_events);
+        self.archive.iter().for_each(|archive| archive.metrics(out));
     }
 }

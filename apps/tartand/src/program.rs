@@ -23,6 +23,7 @@ use crate::config::{Config, Guards, StoreUrl, print_error, print_man_page};
 use crate::conflist;
 use crate::containers::{Containers, DaemonSettings};
 use crate::event::Inbox;
+use crate::flows::Archive;
 use crate::installation::Installation;
 use crate::kernel::UplinkConfig;
 use crate::machine::Machine;
@@ -171,6 +172,9 @@ fn run(config: &Config) -> anyhow::Result<End> {
     };
     let _names = config.containers.names.then(start_names).transpose()?;
     let api = SocketApi::new(inbox, cluster.clone(), metrics).with_containers(containers);
+    let archive = Arc::new(Archive::new(&config.state_dir, config.flow_file.clone(), config.flow_metrics));
+    agent.keep_flows_in(archive.clone());
+    let flow_keeper = api.keep_flows(archive)?;
     let server = server.serve(Arc::new(api))?;
     let keep_written = |folder| conflist::keep_written(folder, config.socket(), installation);
     let _conflist = config.cni_config_dir.clone().map(keep_written).transpose()?;
@@ -190,6 +194,8 @@ fn run(config: &Config) -> anyhow::Result<End> {
     // A restart must not send `STOPPING=1`: systemd kills a service that announces a stop and keeps running.
     let is_restart = matches!(outcome, Ok(End::Restart));
     service::notify(if is_restart { "RELOADING=1" } else { "STOPPING=1" });
+    drop(flow_keeper);
+    agent.save_flows();
     // From here on, requests fail with "the agent is stopping". The kernel keeps forwarding packets.
     drop(agent);
     server.shutdown();

@@ -14,6 +14,10 @@ pub use tartan_model::NAME_SERVERS;
 /// The namespace of all Docker and podman containers.
 pub const NAMESPACE: &str = "default";
 
+/// The labels in which Docker Compose records a container's project and service.
+pub const COMPOSE_PROJECT: &str = "com.docker.compose.project";
+pub const COMPOSE_SERVICE: &str = "com.docker.compose.service";
+
 /// Maximum length of a generated name in bytes, which is the limit for a DNS subdomain (RFC 1123).
 const MAX_NAME: usize = 253;
 /// The prefix of the options that set a label on a container.

@@ -7,6 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 use tartan_model::{Cidr, Path};
+use tartan_objects::object::Object;
 
 use crate::explain::{RuleName, Side, Verdict};
 
@@ -31,6 +32,16 @@ pub struct FlowQuery {
     pub text: Option<String>,
     /// Omits allowed connections to port 53.
     pub without_dns: bool,
+    /// Omits working connections from a node to its own pods, such as the kubelet's probes.
+    pub without_node_probes: bool,
+    /// Omits the working connections of these clients, each `NAMESPACE/WORKLOAD`.
+    pub without_clients: Vec<String>,
+    /// Selects only connections that were refused or not answered.
+    pub failed: bool,
+    /// Selects connections that meet all of these conditions.
+    pub required: Vec<Condition>,
+    /// Omits connections that meet one of these conditions.
+    pub excluded: Vec<Condition>,
     /// Maximum number of records. The newest are returned.
     pub limit: usize,
     /// Also requests [`FlowReport::sums`], the totals per workload pair and port.
@@ -41,6 +52,48 @@ impl FlowQuery {
     /// Returns the start of the period, in milliseconds since 1970.
     pub fn start(&self, now_ms: u64) -> u64 {
         self.period_ms.map_or(0, |period| now_ms.saturating_sub(period))
+    }
+}
+
+/// A condition on a connection. Unless it names a protocol, one of the two ends must meet it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Condition {
+    /// The name or address contains this text.
+    Text(String),
+    /// The workload is `[NAMESPACE/]NAME`.
+    Workload(String),
+    /// The workload or the pod is `[NAMESPACE/]NAME`, or the namespace or the end's own node has this name.
+    Name(String),
+    Address(Cidr),
+    /// The pod meets all of these requirements.
+    Labels(Vec<LabelRequirement>),
+    Protocol(u8),
+}
+
+/// One part of a label selector: `KEY`, `!KEY`, `KEY=VALUE` or `KEY!=VALUE`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LabelRequirement {
+    pub key: String,
+    pub value: Option<String>,
+    pub is_negated: bool,
+}
+
+/// How the server responded to a connection that policies allowed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Outcome {
+    /// The TCP handshake completed. For other protocols, the server replied.
+    Established,
+    /// The server answered a TCP handshake with a reset.
+    Refused,
+    /// The server sent nothing.
+    Unanswered,
+}
+
+impl Outcome {
+    pub fn is_failure(self) -> bool {
+        self != Outcome::Established
     }
 }
 
@@ -65,6 +118,18 @@ pub struct FlowReport {
     /// The positions in `records` of the denials whose connection was allowed again later, in ascending order.
     #[serde(default)]
     pub lifted_denials: Vec<usize>,
+    /// The outcome of each of the `records`. Older agents send none.
+    #[serde(default)]
+    pub outcomes: Vec<Option<Outcome>>,
+    /// The positions in `records` of the [incidental](Sum::is_incidental) connections, in ascending order.
+    #[serde(default)]
+    pub incidental: Vec<usize>,
+    /// True if the cluster has staged policies.
+    #[serde(default)]
+    pub has_staged_policies: bool,
+    /// The IP protocol, address and port of each port that a pod of this node has published on the node.
+    #[serde(default)]
+    pub published: Vec<(u8, SocketAddr)>,
     /// The totals of all connections in the period, grouped by workload pair and port.
     pub sums: Vec<Sum>,
 }
@@ -89,6 +154,8 @@ pub struct Coverage {
     pub omitted: u64,
     /// Descriptions of the kinds of traffic that the node cannot see.
     pub gaps: Vec<String>,
+    /// The first and last time of each period in which no agent kept the totals.
+    pub interruptions: Vec<[u64; 2]>,
 }
 
 /// The kind of owner of an IP address.
@@ -119,7 +186,7 @@ pub struct Party {
     pub workload: Option<String>,
     /// The name of the node, or of the pod's node. `None` for a pod in a [`Sum`].
     pub node: Option<String>,
-    /// The labels that all pods of the workload share. Empty in a [`Record`].
+    /// The labels that all pods of the workload share. Older agents omit them in a [`Record`].
     pub labels: BTreeMap<String, String>,
 }
 
@@ -251,6 +318,21 @@ pub struct Sum {
     /// A sample of the addresses of the end that is not a pod.
     pub addresses: BTreeSet<IpAddr>,
     pub totals: Totals,
+    #[serde(default)]
+    pub outcome: Option<Outcome>,
+    /// The start time of the latest connection.
+    #[serde(default)]
+    pub last_start: u64,
+    /// True if the connections show no need of an application. They are probes of `tartan explain`, or conntrack has probably
+    /// swapped their ends.
+    #[serde(default)]
+    pub is_incidental: bool,
+    /// True if the clients connected to another address, such as a Service or a published port.
+    #[serde(default)]
+    pub is_translated: bool,
+    /// A known fault that explains why the connections fail.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
 }
 
 /// Counts of connections and bytes over a period.
@@ -289,6 +371,25 @@ pub struct Description {
     pub decision: Decision,
     /// The path to or from the other node.
     pub path: Option<Path>,
+}
+
+/// Observed connections, and the policies to evaluate for them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EvaluationQuery {
+    /// Objects to treat as applied. They are not written to the store.
+    pub objects: Vec<Object>,
+    /// True to treat staged policies as enforced.
+    pub staged: bool,
+    pub stand_ins: Vec<StandIn>,
+    pub connections: Vec<ConnectionKey>,
+}
+
+/// An assumed pod at an unused address. It stands for a workload that has no suitable pod now, such as a finished job.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StandIn {
+    pub address: IpAddr,
+    /// The pod. Its node is `None` if it must be on another node than its peer.
+    pub party: Party,
 }
 
 /// The answer to [`crate::rpc::Request::Evaluate`].

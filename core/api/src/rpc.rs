@@ -48,6 +48,9 @@ pub enum Request {
         objects: Vec<Object>,
         connections: Vec<ConnectionKey>,
     },
+    /// Evaluates the policies for observed connections. Returns [`crate::flows::Evaluation`], or nothing if the query asks for
+    /// staged policies and none has an effect.
+    EvaluateObserved(crate::flows::EvaluationQuery),
     /// Probes every path to the peers immediately. Returns a list of [`crate::verb::CheckRow`].
     Probe {
         /// The peers to probe. Empty means all peers.

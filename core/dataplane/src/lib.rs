@@ -61,5 +61,5 @@ pub use ruleset::{Parts, Ruleset};
 pub use step::{Step, StepError};
 pub use strays::{TUNNEL_TAG, receiver_tag};
 pub use tartan_model::Protocol;
-pub use tracked::TrackedConnection;
+pub use tracked::{ConnectionOrigin, TrackedConnection};
 pub use xfrm::{EspKey, XFRM_REQID, XfrmKey, XfrmPolicy, XfrmRow, XfrmState};

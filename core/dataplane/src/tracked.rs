@@ -21,8 +21,22 @@ pub struct TrackedConnection {
     pub end_us: Option<u64>,
     /// True if the server has sent a packet.
     pub is_answered: bool,
+    /// True if conntrack has marked the entry as assured. For TCP, this means that the handshake is complete.
+    pub is_assured: bool,
+    pub origin: ConnectionOrigin,
     /// The generation of the policies in which the connection was last allowed.
     pub allowed_in: Option<Epoch>,
     /// The bytes sent by the client and by the server, including IP headers. `None` if they were not counted.
     pub bytes: Option<[u64; 2]>,
+}
+
+/// How a conntrack entry came into being.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ConnectionOrigin {
+    /// An application opened the connection.
+    Application,
+    /// Conntrack missed the TCP handshake, and took the first sender that it saw for the client.
+    PickedUp,
+    /// `tartan explain --probe` opened the connection.
+    Probe,
 }

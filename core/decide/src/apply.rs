@@ -172,6 +172,9 @@ pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Ref
         Update::Added(key) => interfaces::finish_adding(world, &key),
         Update::RestoredEndpoint(endpoint) => interfaces::restore(world, endpoint),
         Update::Described(key, description) => interfaces::describe(world, key, description),
+        Update::Unhealthy(key, is_unhealthy) => interfaces::edit(world, key, |endpoint| {
+            endpoint.container.iter_mut().for_each(|container| container.is_unhealthy = is_unhealthy);
+        }),
         Update::HostPorts(key, ports) => interfaces::set_host_ports(world, key, ports)?,
         Update::MovedIntoContainer(key, netns, interface) => interfaces::edit(world, key, |endpoint| {
             (endpoint.netns, endpoint.inside) = (netns, Some(interface));

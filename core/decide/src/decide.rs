@@ -461,6 +461,7 @@ fn to_publish(world: &World, key: &AttachmentKey) -> Option<PublishedEndpoint> {
         ports: pod.map(|pod| pod.ports.as_slice().into()).unwrap_or_default(),
         service_account: pod.and_then(|pod| pod.service_account.clone()),
         names: other_names(endpoint).to_vec(),
+        unhealthy: endpoint.container.as_ref().is_some_and(|container| container.is_unhealthy),
         mac: is_segment.then_some(endpoint.mac),
         since_ms: endpoint.since_ms,
     })

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use tartan_api::container::{NAME_SERVERS, NAMESPACE, sanitize_name};
+use tartan_api::container::{COMPOSE_PROJECT, NAME_SERVERS, NAMESPACE, sanitize_name};
 use tartan_model::{ContainerId, Endpoint, Family, Name, NetworkName, NodeId, Runtime};
 
 use crate::workloads::names::{dns_names, other_names};
@@ -20,27 +20,101 @@ pub enum AddressOwner {
     Container(Name),
 }
 
-/// Returns the addresses of all containers that have a name, by node. If the client is a local container, the result is limited to
-/// the client's networks, because it cannot reach any others.
+/// An interface of a container that has a DNS name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NamedContainer<'a> {
+    pub node: NodeId,
+    pub addresses: Vec<IpAddr>,
+    pub is_unhealthy: bool,
+    /// The Compose project.
+    project: Option<&'a str>,
+}
+
+/// A name that containers of several Compose projects have.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SharedName {
+    pub name: Name,
+    pub projects: BTreeSet<String>,
+}
+
+/// Returns the addresses of the [`named_containers`], by node.
 pub fn addresses_named(
     world: &World,
     name: &str,
     client: Option<IpAddr>,
 ) -> BTreeMap<NodeId, BTreeSet<IpAddr>> {
-    let Ok(name) = sanitize_name(name) else { return BTreeMap::new() };
-    let is_visible = visible_networks(world, client);
-    let own = in_service(world).filter(|own| dns_names(&own.pod, other_names(own)).any(|it| *it == name));
-    let own = own.filter(|own| is_visible(&own.network)).flat_map(|endpoint| &endpoint.addresses);
-    let mut found = BTreeMap::from([(world.local.id(), own.copied().collect::<BTreeSet<IpAddr>>())]);
-    for node in world.workloads.nodes_with_name(&name).filter(|node| *node != world.local.id()) {
-        let published = world.workloads.published_by(&node);
-        let named = published.filter(|(_, it)| dns_names(&it.pod, &it.names).any(|it| *it == name));
-        let named = named
-            .filter_map(|(key, _)| world.workloads.remote_endpoint(node, key, &world.networks, &world.ipam));
-        let named = named.filter(|remote| is_visible(remote.network));
-        found.insert(node, named.flat_map(|remote| remote.addresses.to_vec()).collect());
+    let mut found: BTreeMap<NodeId, BTreeSet<IpAddr>> = BTreeMap::new();
+    for container in named_containers(world, name, client) {
+        found.entry(container.node).or_default().extend(container.addresses);
     }
-    found.retain(|_, addresses| !addresses.is_empty());
+    found
+}
+
+/// Returns the containers that a name means to a client. A local container sees only its own networks, and prefers its own
+/// Compose project. If no container has the name, it may be `NAME.PROJECT` or `PROJECT-NAME`.
+pub fn named_containers<'a>(world: &'a World, name: &str, client: Option<IpAddr>) -> Vec<NamedContainer<'a>> {
+    let is_visible = visible_networks(world, client);
+    let mut found = with_name(world, name, &is_visible);
+    let own = client.and_then(|client| project_of(world.workloads.with_address(client)?));
+    if own.is_some() && found.iter().any(|container| container.project == own) {
+        found.retain(|container| container.project == own);
+    }
+    let hyphenated =
+        name.match_indices('-').filter_map(|(at, _)| Some((name.get(at + 1..)?, name.get(..at)?)));
+    for (name, project) in name.rsplit_once('.').into_iter().chain(hyphenated) {
+        if found.is_empty() {
+            let is_same = |other: &str| sanitize_name(other).is_ok_and(|it| sanitize_name(project) == Ok(it));
+            found = with_name(world, name, &is_visible);
+            found.retain(|container| container.project.is_some_and(is_same));
+        }
+    }
+    found
+}
+
+/// Returns the names of this node's containers that another Compose project also uses in the same network.
+pub fn shared_names(world: &World) -> Vec<SharedName> {
+    let own = in_service(world).filter(|own| project_of(own).is_some());
+    let names: BTreeSet<(&Name, &NetworkName)> =
+        own.flat_map(|own| other_names(own).iter().map(|name| (name, &own.network))).collect();
+    let shared = |(name, network): (&Name, &NetworkName)| {
+        let found = with_name(world, name.as_str(), &|other| other == network);
+        let projects: BTreeSet<String> = found.iter().filter_map(|it| Some(it.project?.into())).collect();
+        (projects.len() > 1).then(|| SharedName { name: name.clone(), projects })
+    };
+    names.into_iter().filter_map(shared).collect()
+}
+
+fn project_of(endpoint: &Endpoint) -> Option<&str> {
+    endpoint.labels.get(COMPOSE_PROJECT).map(String::as_str)
+}
+
+fn with_name<'a>(
+    world: &'a World,
+    name: &str,
+    is_visible: &impl Fn(&NetworkName) -> bool,
+) -> Vec<NamedContainer<'a>> {
+    let Ok(name) = sanitize_name(name) else { return Vec::new() };
+    let own = in_service(world).filter(|own| dns_names(&own.pod, other_names(own)).any(|it| *it == name));
+    let local = |own: &'a Endpoint| NamedContainer {
+        node: world.local.id(),
+        addresses: own.addresses.clone(),
+        is_unhealthy: own.container.as_ref().is_some_and(|container| container.is_unhealthy),
+        project: project_of(own),
+    };
+    let mut found: Vec<NamedContainer<'a>> = own.filter(|own| is_visible(&own.network)).map(local).collect();
+    for node in world.workloads.nodes_with_name(&name).filter(|node| *node != world.local.id()) {
+        let all = world.workloads.published_by(&node);
+        for (key, published) in all.filter(|(_, it)| dns_names(&it.pod, &it.names).any(|it| *it == name)) {
+            let remote = world.workloads.remote_endpoint(node, key, &world.networks, &world.ipam);
+            found.extend(remote.filter(|remote| is_visible(remote.network)).map(|remote| NamedContainer {
+                node,
+                addresses: remote.addresses.to_vec(),
+                is_unhealthy: published.unhealthy,
+                project: published.labels.get(COMPOSE_PROJECT).map(|value| value.as_str()),
+            }));
+        }
+    }
+    found.retain(|container| !container.addresses.is_empty());
     found
 }
 

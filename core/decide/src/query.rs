@@ -25,7 +25,8 @@ pub use crate::bgp::{
 pub use crate::containers::{awaits_labels, docker_subnets, subnet_network};
 pub use crate::decide::decide;
 pub use crate::dns::{
-    NameClient, address_owner, addresses_named, lacks_name_servers, name_clients, name_servers,
+    NameClient, NamedContainer, SharedName, address_owner, addresses_named, lacks_name_servers, name_clients,
+    name_servers, named_containers, shared_names,
 };
 pub use crate::ipam::blocks::{is_only_full, pool_blocks};
 pub use crate::ipam::calico::pools_shared_with_calico;
@@ -43,7 +44,8 @@ pub use denials::{report_denials, report_logged, report_logged_for_peer, report_
 pub use explain::{explain, explain_service};
 pub use fast_path::{NoFastPath, fast_path, pod_link, tracks_connections};
 pub use flows::{
-    DeniedPacket, NoFlowLog, describe_connection, describe_denial, evaluate_connections, logged_ranges,
+    DeniedPacket, NoFlowLog, describe_connection, describe_denial, evaluate_connections,
+    evaluate_with_stand_ins, logged_ranges, node_and_name_at, published_ports,
 };
 pub use forecast::{
     allowed_connections, ending_connections, is_group_address, lint_policies, skipped_groups,

@@ -156,6 +156,8 @@ pub enum Update {
     RestoredEndpoint(Endpoint),
     /// Docker or podman has reported the names and labels of a running container.
     Described(AttachmentKey, Description),
+    /// Records whether a container's health check has failed, or has not passed yet.
+    Unhealthy(AttachmentKey, bool),
     /// Replaces the host ports of an interface. Docker moves them whenever it chooses another network as a container's gateway.
     HostPorts(AttachmentKey, Vec<HostPort>),
     /// Docker has moved an interface into its container. Carries the network namespace and the interface's name there.

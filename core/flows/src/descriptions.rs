@@ -123,6 +123,14 @@ impl Descriptions {
         })
     }
 
+    pub(crate) fn share_party(&mut self, party: &Party) -> Shared<Party> {
+        self.parties.intern(party.clone())
+    }
+
+    pub(crate) fn share_decision(&mut self, decision: &Decision) -> Shared<Decision> {
+        self.decisions.intern(decision.clone())
+    }
+
     fn end(&mut self, mut party: Party, since_ms: u64) -> End {
         let since = if since_ms == 0 { Since::Before(self.started_ms) } else { Since::Exactly(since_ms) };
         let Some(name) = &party.pod else {

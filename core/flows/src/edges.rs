@@ -1,12 +1,20 @@
 //! Combines the sums of several nodes into the edges of a graph of workloads.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
 use tartan_api::explain::Verdict;
-use tartan_api::flows::{ConnectionKey, Crossing, DirectedRule, FlowReport, Party, PartyKind, Totals};
+use tartan_api::flows::{
+    ConnectionKey, Crossing, Decision, DirectedRule, FlowReport, Outcome, Party, PartyKind, Sum, Totals,
+};
+use tartan_model::ProtocolNumber;
 
+use crate::Flow;
+use crate::filter::DNS_PORT;
 use crate::sums::{MAX_ADDRESSES, added};
+
+/// An edge has recovered once connections have succeeded for this long after its last failure.
+const RECOVERY_TIME_MS: u64 = 10_000;
 
 /// All connections from one workload to one port of another that had the same verdict.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,7 +25,6 @@ pub struct Edge {
     pub destination: Party,
     /// The addresses of the latest connection. All connections have its protocol and port.
     pub latest: ConnectionKey,
-    /// The verdict.
     pub verdict: Verdict,
     /// The rule that decided the latest connection.
     pub rule: Option<DirectedRule>,
@@ -31,28 +38,84 @@ pub struct Edge {
     pub is_answered: bool,
     /// True if a connection went from one node to another.
     pub crosses_nodes: bool,
-    /// The totals.
+    /// True if a client connected through a Service or a published port.
+    pub is_translated: bool,
+    /// True if all connections are probes of `tartan explain`, or if conntrack has probably swapped their ends.
+    pub is_incidental: bool,
     pub totals: Totals,
+    pub failures: Failures,
+}
+
+/// The connections of an edge that were allowed, but did not work.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Failures {
+    pub refused: u64,
+    pub unanswered: u64,
+    /// The start time and the outcome of the latest one.
+    pub latest: Option<(u64, Outcome)>,
+    /// The start time of the latest connection that did work.
+    pub last_success: Option<u64>,
+    /// A known fault that explains the latest one.
+    pub cause: Option<String>,
 }
 
 impl Edge {
-    /// Returns a copy for each known address of the end that is not a pod, with that address in `latest`.
-    pub fn by_address(&self) -> Vec<Edge> {
-        let with = |address: &IpAddr| {
-            let mut edge = self.clone();
-            // The caller replaces the pod's address by a current one, so it only needs the right family.
-            if address.is_ipv4() != self.latest.client.is_ipv4() {
-                edge.latest.client = *address;
-                edge.latest.server.set_ip(*address);
-            }
-            match self.source.kind {
-                PartyKind::Pod => edge.latest.server.set_ip(*address),
-                _ => edge.latest.client = *address,
-            }
-            edge
-        };
-        self.addresses.iter().map(with).chain([self.clone()]).collect()
+    fn new([source, destination]: [&Party; 2], latest: ConnectionKey, verdict: Verdict) -> Edge {
+        Edge {
+            source: source.clone(),
+            destination: destination.clone(),
+            latest,
+            verdict,
+            rule: None,
+            matched: BTreeSet::new(),
+            addresses: BTreeSet::new(),
+            has_more_addresses: false,
+            is_answered: false,
+            crosses_nodes: false,
+            is_translated: false,
+            is_incidental: false,
+            totals: Totals::default(),
+            failures: Failures::default(),
+        }
     }
+
+    /// Returns true if an application depends on these connections, so that a policy must allow them.
+    pub fn is_needed(&self) -> bool {
+        let is_tcp = ProtocolNumber(self.latest.protocol) == ProtocolNumber::TCP;
+        self.verdict == Verdict::Allow && !self.is_incidental && (self.is_answered || !is_tcp)
+    }
+
+    /// Returns false for UDP to a server that has never replied. That is normal for protocols such as syslog.
+    pub fn expects_replies(&self) -> bool {
+        ProtocolNumber(self.latest.protocol) == ProtocolNumber::TCP
+            || self.latest.server.port() == DNS_PORT
+            || self.is_answered
+    }
+
+    /// Returns true if connections have failed, and the edge has not recovered since.
+    pub fn is_failing(&self) -> bool {
+        let Failures { latest, last_success, .. } = self.failures;
+        let is_recent =
+            |(time, _): (u64, Outcome)| last_success < Some(time.saturating_add(RECOVERY_TIME_MS));
+        self.expects_replies() && latest.is_some_and(is_recent)
+    }
+}
+
+/// Returns an edge without totals for each distinct kind of connection, and the index of each flow's edge.
+pub fn edges_of(flows: &[Flow<'_>]) -> (Vec<Edge>, Vec<usize>) {
+    let (mut edges, mut known) = (Vec::new(), HashMap::new());
+    let index = |flow: &Flow<'_>| {
+        let parties = [flow.source.party, flow.destination.party];
+        let (client, server) = (flow.source.address.ip(), flow.destination.address);
+        let key = ConnectionKey { protocol: flow.protocol, client, server };
+        *known.entry((parties.map(std::ptr::from_ref), key)).or_insert_with(|| {
+            let crosses_nodes = flow.source.party.node != flow.destination.party.node;
+            edges.push(Edge { crosses_nodes, ..Edge::new(parties, key, flow.decision.verdict) });
+            edges.len() - 1
+        })
+    };
+    let indexes = flows.iter().map(index).collect();
+    (edges, indexes)
 }
 
 /// A party without its labels.
@@ -61,17 +124,85 @@ type Identity<'a> = (PartyKind, Option<&'a str>, Option<&'a str>, Option<&'a str
 /// The ends, the protocol and port, and whether the connections were denied.
 type EdgeKey<'a> = (Identity<'a>, Identity<'a>, (u8, u16), bool);
 
-/// An edge, its totals as each kind of node counted them, and the last and first time of the sum that gave it its rule.
-type Counted = (Edge, BTreeMap<Crossing, Totals>, (u64, u64));
-
 fn identity(party: &Party) -> Identity<'_> {
     (party.kind, party.namespace.as_deref(), party.workload.as_deref(), party.node.as_deref())
+}
+
+/// The numbers of an edge's connections, as the nodes of one [`Crossing`] have counted them.
+#[derive(Debug, Clone, Copy, Default)]
+struct Counts {
+    totals: Totals,
+    refused: u64,
+    unanswered: u64,
+    incidental: u64,
+}
+
+/// An edge whose sums are being added up.
+struct Accumulator {
+    edge: Edge,
+    by_crossing: BTreeMap<Crossing, Counts>,
+    /// The last and first time of the sum that gave the edge its rule.
+    newest: (u64, u64),
+}
+
+impl Accumulator {
+    fn add(&mut self, sum: &Sum, decision: &Decision, now_ms: u64) {
+        let Accumulator { edge, by_crossing, newest } = self;
+        // Open connections last until each node's own time of answer, so the later start decides between them.
+        let times = (if sum.totals.last >= now_ms { u64::MAX } else { sum.totals.last }, sum.totals.first);
+        if times >= *newest {
+            *newest = times;
+            (edge.latest, edge.rule) = (sum.latest, decision.rule.clone());
+        }
+        edge.matched.extend(decision.matched.iter().cloned());
+        edge.addresses.extend(&sum.addresses);
+        edge.has_more_addresses |= sum.addresses.len() >= MAX_ADDRESSES;
+        edge.is_answered |= sum.is_answered;
+        edge.is_translated |= sum.is_translated;
+        edge.crosses_nodes |= sum.crossing != Crossing::Local;
+        edge.totals = added(edge.totals, sum.totals);
+        let (counts, failures) = (by_crossing.entry(sum.crossing).or_default(), &mut edge.failures);
+        counts.totals = added(counts.totals, sum.totals);
+        let count = |total: &mut u64, applies: bool| {
+            *total = total.saturating_add(if applies { sum.totals.connections } else { 0 });
+        };
+        count(&mut counts.incidental, sum.is_incidental);
+        count(&mut counts.refused, sum.outcome == Some(Outcome::Refused));
+        count(&mut counts.unanswered, sum.outcome == Some(Outcome::Unanswered));
+        match sum.outcome {
+            Some(Outcome::Established) => {
+                failures.last_success = failures.last_success.max(Some(sum.last_start))
+            }
+            Some(outcome) if failures.latest < Some((sum.last_start, outcome)) => {
+                failures.latest = Some((sum.last_start, outcome));
+                failures.cause.clone_from(&sum.cause);
+            }
+            Some(_) | None => {}
+        }
+    }
+
+    /// Both nodes count a connection between them, unless one has not answered or has a shorter history.
+    fn finish(self) -> Edge {
+        let Accumulator { mut edge, by_crossing, .. } = self;
+        let [local, outgoing, incoming] = [Crossing::Local, Crossing::Outgoing, Crossing::Incoming]
+            .map(|crossing| by_crossing.get(&crossing).copied().unwrap_or_default());
+        let total = |of: fn(&Counts) -> u64| of(&local).saturating_add(of(&outgoing).max(of(&incoming)));
+        let crossing =
+            if incoming.totals.connections > outgoing.totals.connections { incoming } else { outgoing };
+        let connections = total(|it| it.totals.connections).max(1);
+        let Totals { first, last, .. } = edge.totals;
+        edge.totals = Totals { connections, first, last, ..added(local.totals, crossing.totals) };
+        edge.is_incidental = total(|it| it.incidental) >= connections;
+        edge.failures.refused = total(|it| it.refused);
+        edge.failures.unanswered = total(|it| it.unanswered);
+        edge
+    }
 }
 
 /// Returns the edges in the nodes' answers, ordered by their ends and ports.
 pub fn merge_sums<'a>(reports: impl IntoIterator<Item = &'a FlowReport>) -> Vec<Edge> {
     let mut labels: BTreeMap<Identity<'a>, BTreeMap<String, String>> = BTreeMap::new();
-    let mut edges = BTreeMap::new();
+    let mut edges: BTreeMap<EdgeKey<'a>, Accumulator> = BTreeMap::new();
     let reports: Vec<&FlowReport> = reports.into_iter().collect();
     let nodes: BTreeSet<&String> = reports.iter().map(|report| &report.node).collect();
     for (report, sum) in reports.iter().flat_map(|report| report.sums.iter().map(move |sum| (*report, sum))) {
@@ -94,56 +225,22 @@ pub fn merge_sums<'a>(reports: impl IntoIterator<Item = &'a FlowReport>) -> Vec<
         if is_counted_by_name && decision.verdict == Verdict::Allow {
             continue;
         }
-        for party in [source, destination] {
+        // Records that an earlier release has exported have no labels.
+        for party in [source, destination].into_iter().filter(|party| !party.labels.is_empty()) {
             let common = labels.entry(identity(party)).or_insert_with(|| party.labels.clone());
             common.retain(|key, value| party.labels.get(key) == Some(value));
         }
         let port = (sum.latest.protocol, sum.latest.server.port());
         let key = (identity(source), identity(destination), port, decision.verdict == Verdict::Deny);
-        let (edge, by_crossing, newest): &mut Counted = edges.entry(key).or_insert_with(|| {
-            let edge = Edge {
-                source: source.clone(),
-                destination: destination.clone(),
-                latest: sum.latest,
-                verdict: decision.verdict,
-                rule: None,
-                matched: BTreeSet::new(),
-                addresses: BTreeSet::new(),
-                has_more_addresses: false,
-                is_answered: false,
-                crosses_nodes: false,
-                totals: Totals::default(),
-            };
-            (edge, BTreeMap::new(), (0, 0))
-        });
-        // Open connections last until each node's own time of answer, so the later start decides between them.
-        let times = (
-            if sum.totals.last >= report.coverage.now { u64::MAX } else { sum.totals.last },
-            sum.totals.first,
-        );
-        if times >= *newest {
-            *newest = times;
-            (edge.latest, edge.rule) = (sum.latest, decision.rule.clone());
-        }
-        edge.matched.extend(decision.matched.iter().cloned());
-        edge.addresses.extend(&sum.addresses);
-        edge.has_more_addresses |= sum.addresses.len() >= MAX_ADDRESSES;
-        edge.is_answered |= sum.is_answered;
-        edge.crosses_nodes |= sum.crossing != Crossing::Local;
-        edge.totals = added(edge.totals, sum.totals);
-        let totals = by_crossing.entry(sum.crossing).or_default();
-        *totals = added(*totals, sum.totals);
-    }
-    let finish = |((source, destination, ..), (mut edge, by_crossing, _)): (EdgeKey<'a>, Counted)| {
-        let of = |crossing| by_crossing.get(&crossing).copied().unwrap_or_default();
-        // Both nodes count a connection between them, unless one has not answered or has a shorter history.
-        let (outgoing, incoming) = (of(Crossing::Outgoing), of(Crossing::Incoming));
-        let crossing = if incoming.connections > outgoing.connections { incoming } else { outgoing };
-        edge.totals = Totals {
-            first: edge.totals.first,
-            last: edge.totals.last,
-            ..added(of(Crossing::Local), crossing)
+        let empty = || Accumulator {
+            edge: Edge::new([source, destination], sum.latest, decision.verdict),
+            by_crossing: BTreeMap::new(),
+            newest: (0, 0),
         };
+        edges.entry(key).or_insert_with(empty).add(sum, decision, report.coverage.now);
+    }
+    let finish = |((source, destination, ..), accumulator): (EdgeKey<'a>, Accumulator)| {
+        let mut edge = accumulator.finish();
         edge.source.labels = labels.get(&source).cloned().unwrap_or_default();
         edge.destination.labels = labels.get(&destination).cloned().unwrap_or_default();
         edge

@@ -1,18 +1,21 @@
 //! A connection together with its description.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tartan_api::explain::Verdict;
-use tartan_api::flows::{ConnectionKey, Crossing, Decision, FlowQuery, Party};
-use tartan_dataplane::TrackedConnection;
+use tartan_api::flows::{ConnectionKey, Crossing, Decision, FlowQuery, Outcome, Party};
 use tartan_dataplane::policy::Epoch;
+use tartan_dataplane::{ConnectionOrigin, TrackedConnection};
 use tartan_model::ProtocolNumber;
 
 use crate::descriptions::{Described, End, Since};
+use crate::filter::Traffic;
 use crate::interner::Shared;
 
-const DNS_PORT: u16 = 53;
+/// A connection without a reply counts as unanswered after this time. TCP has repeated its SYN by then (RFC 6298).
+pub(crate) const ANSWER_TIMEOUT_MS: u64 = 3000;
+/// The start of Linux's default `ip_local_port_range`.
+const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 /// How long conntrack keeps an idle entry that is not TCP (`nf_conntrack_udp_timeout_stream`, 120 s by default), with a margin.
 const MAX_IDLE_MS: u64 = 180_000;
 
@@ -99,35 +102,46 @@ impl Entry {
         }
     }
 
+    /// Returns `None` while the outcome is not known, and for denied connections.
+    pub(crate) fn outcome(&self, node: &str) -> Option<Outcome> {
+        let TrackedConnection { protocol, is_answered, is_assured, bytes, end_us, .. } = self.connection;
+        let is_tcp = ProtocolNumber(protocol) == ProtocolNumber::TCP;
+        if self.is_denial() || self.decision(node).verdict == Verdict::Deny {
+            None
+        } else if is_answered {
+            (is_assured || !is_tcp).then_some(Outcome::Established)
+        } else if end_us.is_some() && is_tcp && bytes.is_some_and(|[_, received]| received > 0) {
+            // Conntrack counts a reset that answers a SYN, and deletes the entry before it is marked as replied.
+            Some(Outcome::Refused)
+        } else {
+            let has_waited = self.start_ms().is_none_or(|start| start + ANSWER_TIMEOUT_MS <= self.last_ms());
+            has_waited.then_some(Outcome::Unanswered)
+        }
+    }
+
+    /// Returns true for a probe, and for a connection whose ends conntrack has probably swapped.
+    pub(crate) fn is_incidental(&self) -> bool {
+        match self.connection.origin {
+            ConnectionOrigin::Application => false,
+            ConnectionOrigin::PickedUp => self.connection.translated[1].port() >= FIRST_EPHEMERAL_PORT,
+            ConnectionOrigin::Probe => true,
+        }
+    }
+
     /// Returns true if the query's conditions select the connection. Ignores its period.
     pub(crate) fn matches(&self, query: &FlowQuery, node: &str) -> bool {
         let TrackedConnection { protocol, original: [client, target], translated: [_, server], .. } =
             self.connection;
-        let has_port =
-            |port| ProtocolNumber(protocol).has_ports() && [target.port(), server.port()].contains(&port);
-        let is_denied = self.decision(node).verdict == Verdict::Deny;
-        let is_named = |party: &&Shared<Party>| {
-            let is = |wanted: &Option<String>, actual: &Option<String>| wanted.is_none() || wanted == actual;
-            is(&query.namespace, &party.namespace) && is(&query.pod, &party.pod)
+        let traffic = Traffic {
+            parties: self.pods().map(|party| &**party),
+            labels: self.workloads().map(|party| &party.labels),
+            addresses: &[client.ip(), target.ip(), server.ip()],
+            protocol,
+            ports: [target.port(), server.port()],
+            is_denied: self.decision(node).verdict == Verdict::Deny,
+            has_failed: self.outcome(node).is_some_and(Outcome::is_failure),
+            is_local: self.crossing(node) == Crossing::Local,
         };
-        let has_text = |text: &String| {
-            let in_address = |address: &SocketAddr| address.ip().to_string().contains(text);
-            self.pods().iter().any(|party| has_name(party, text))
-                || [client, target, server].iter().any(in_address)
-        };
-        (is_denied || !(query.denied || query.without_dns && has_port(DNS_PORT)))
-            && query.port.is_none_or(has_port)
-            && self.pods().iter().any(is_named)
-            && query.text.as_ref().is_none_or(has_text)
-    }
-}
-
-fn has_name(party: &Party, text: &str) -> bool {
-    let Party { namespace, pod, workload, node, .. } = party;
-    match namespace {
-        Some(namespace) => {
-            [pod, workload].into_iter().flatten().any(|name| format!("{namespace}/{name}").contains(text))
-        }
-        None => node.as_ref().is_some_and(|node| node.contains(text)),
+        traffic.matches(query)
     }
 }

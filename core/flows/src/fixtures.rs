@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use tartan_api::explain::Verdict;
 use tartan_api::flows::{Decision, Description, FlowQuery, FlowReport, MAX_RECORDS, Party, PartyKind};
-use tartan_dataplane::TrackedConnection;
+use tartan_dataplane::{ConnectionOrigin, TrackedConnection};
 
 use crate::FlowStore;
 
@@ -28,6 +28,8 @@ pub(crate) fn connection(client_port: u16, port: u16, start_us: u64) -> TrackedC
         start_us: Some(start_us),
         end_us: Some(start_us + SECOND),
         is_answered: true,
+        is_assured: true,
+        origin: ConnectionOrigin::Application,
         allowed_in: None,
         bytes: Some([100, 200]),
     }

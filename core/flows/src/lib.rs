@@ -6,25 +6,34 @@
 //! In the command line, [`merge_records`] and [`merge_sums`] combine the answers of several nodes, and [`suggest`] turns the
 //! result into NetworkPolicies. docs/decisions/0036-flow-log-reads-conntrack.md explains the design.
 
+mod collected;
 mod descriptions;
 mod edges;
 mod entry;
+pub mod filter;
 #[cfg(test)]
 mod fixtures;
+mod follow;
 mod interner;
 mod losses;
 mod merge;
+mod origins;
+mod preview;
+pub mod rows;
 mod snapshot;
 mod store;
 pub mod suggest;
 mod sums;
 mod workload;
 
+pub use collected::Collected;
 pub use descriptions::Described;
-pub use edges::{Edge, merge_sums};
+pub use edges::{Edge, Failures, edges_of, merge_sums};
 pub use entry::key_of;
+pub use follow::Printed;
 pub use losses::{Losses, Lost};
 pub use merge::{Flow, FlowEnd, MAX_CLOCK_DIFFERENCE_MS, Sighting, merge_records};
+pub use preview::{Pods, Preview};
 pub use snapshot::Snapshot;
 pub use store::FlowStore;
 pub use workload::{stable_labels, workload_name};

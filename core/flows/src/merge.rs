@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 
 use tartan_api::explain::Verdict;
-use tartan_api::flows::{Decision, FlowReport, Party, PartyKind, Record, Tuple};
+use tartan_api::flows::{Decision, FlowReport, Outcome, Party, PartyKind, Record, Tuple};
 use tartan_model::Path;
 
 /// Records with the same addresses are of one connection if their periods are at most this far apart. This allows for nodes
@@ -18,6 +18,16 @@ pub struct Sighting {
     is_denial: bool,
     tuple: Tuple,
     start: Option<u64>,
+}
+
+impl Sighting {
+    /// Returns a 64-bit FNV-1a hash, which is the same in every release.
+    fn digest(&self) -> u64 {
+        let Sighting { node, is_denial, tuple: Tuple { protocol, client, server }, start } = self;
+        let text = format!("{node} {is_denial} {protocol} {client} {server} {}", start.unwrap_or(0));
+        text.bytes()
+            .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3))
+    }
 }
 
 /// One end of a [`Flow`].
@@ -52,8 +62,19 @@ pub struct Flow<'a> {
     pub bytes: Option<[u64; 2]>,
     /// True if a policy blocked the connection for a while. Those packets are a flow of their own.
     pub was_interrupted: bool,
-    /// The records that it was made of.
+    /// `None` while it is not known, and for a denied connection.
+    pub outcome: Option<Outcome>,
+    /// True for a probe of `tartan explain`, and if conntrack has probably swapped the ends.
+    pub is_incidental: bool,
+    /// The records that it was made of, starting with that of the first node on its way.
     pub sightings: Vec<Sighting>,
+}
+
+impl Flow<'_> {
+    /// Returns an ID that is the same in all answers that include the first node on the connection's way.
+    pub fn id(&self) -> String {
+        format!("{:016x}", self.sightings.first().map_or(0, Sighting::digest))
+    }
 }
 
 /// A record with the values that it refers to.
@@ -64,6 +85,8 @@ struct Seen<'a> {
     decision: &'a Decision,
     /// True for a denial after which the node let the connection pass again.
     is_lifted: bool,
+    outcome: Option<Outcome>,
+    is_incidental: bool,
 }
 
 /// Returns the connections in the nodes' answers, the oldest first.
@@ -124,7 +147,10 @@ impl<'a> Seen<'a> {
             (report.records.get(index)?, report.lifted_denials.binary_search(&index).is_ok());
         let [client, server] = record.parties.map(|index| report.parties.get(index));
         let decision = report.decisions.get(record.decision)?;
-        Some(Seen { node: &report.node, record, parties: [client?, server?], decision, is_lifted })
+        let outcome = report.outcomes.get(index).copied().flatten();
+        let is_incidental = report.incidental.binary_search(&index).is_ok();
+        let (node, parties) = (&report.node, [client?, server?]);
+        Some(Seen { node, record, parties, decision, is_lifted, outcome, is_incidental })
     }
 
     /// Returns true if the client (0) or the server (1) is on the node that saw the connection.
@@ -181,6 +207,8 @@ impl<'a> Seen<'a> {
             end: *end,
             bytes: *bytes,
             was_interrupted: false,
+            outcome: self.outcome,
+            is_incidental: self.is_incidental,
             sightings: vec![self.sighting()],
         }
     }
@@ -200,6 +228,7 @@ impl<'a> Seen<'a> {
                 && !flow.sightings.iter().any(|known| known.is_denial)
             {
                 (flow.end, flow.bytes) = (own.end, own.bytes.or(flow.bytes));
+                flow.outcome = own.outcome.or(flow.outcome);
             }
             if is_corrected && !flow.sightings.iter().any(|known| known.is_denial) {
                 flow.decision = own.decision;
@@ -208,6 +237,7 @@ impl<'a> Seen<'a> {
         if self.record.is_denial {
             (flow.decision, flow.end) = (own.decision, flow.end.max(own.end));
         }
+        flow.outcome = flow.outcome.or(own.outcome).filter(|_| flow.decision.verdict == Verdict::Allow);
         flow.start = flow.start.or(own.start.filter(|_| !self.record.is_denial));
         flow.bytes = flow.bytes.or(own.bytes.filter(|_| !self.record.is_denial));
         flow.path = flow.path.or(own.path);

@@ -25,6 +25,8 @@ pub struct Snapshot {
     pub(crate) node: String,
     pub(crate) query: FlowQuery,
     pub(crate) started_ms: u64,
+    pub(crate) sums_since_ms: u64,
+    pub(crate) interruptions: Vec<[u64; 2]>,
     pub(crate) now_ms: u64,
     /// Conntrack's entries, each with the result of the search for its description.
     pub(crate) tracked: Vec<(TrackedConnection, Option<Option<Arc<Described>>>)>,
@@ -48,7 +50,18 @@ impl Snapshot {
 
     /// Returns the answer, without the fields that only the agent knows.
     pub fn report(self) -> FlowReport {
-        let Snapshot { node, query, started_ms, now_ms, tracked, late, mut finished, mut denied } = self;
+        let Snapshot {
+            node,
+            query,
+            started_ms,
+            sums_since_ms,
+            interruptions,
+            now_ms,
+            tracked,
+            late,
+            mut finished,
+            mut denied,
+        } = self;
         // An entry may have ended after it was read, and a dump may list an entry twice.
         let mut known: HashSet<u64> = finished.entries.iter().map(|entry| entry.connection.id).collect();
         let mut skipped = 0;
@@ -78,6 +91,11 @@ impl Snapshot {
                 latest: sum.latest,
                 addresses: sum.addresses,
                 totals: sum.totals,
+                outcome: key.outcome,
+                last_start: sum.last_start,
+                is_incidental: key.is_incidental,
+                is_translated: key.is_translated,
+                cause: None,
             }));
         }
         let all = finished.entries.iter().chain(&denied.entries).filter(|_| query.limit > 0);
@@ -101,13 +119,16 @@ impl Snapshot {
             gaps: gaps.collect(),
             now: now_ms,
             records_since: parts.iter().map(|part| part.evicted_until).fold(started_ms, u64::max),
-            sums_since: started_ms.max(finished.sums.dropped_until.unwrap_or_default()),
+            interruptions,
+            sums_since: sums_since_ms.max(finished.sums.dropped_until.unwrap_or_default()),
             skipped,
             omitted: omitted as u64,
             ..Coverage::default()
         };
         let (parties, decisions) = (tables.parties.values, tables.decisions.values);
         FlowReport {
+            outcomes: selected.iter().map(|entry| entry.outcome(&node)).collect(),
+            incidental: (0..).zip(&selected).filter(|(_, it)| it.is_incidental()).map(|(at, _)| at).collect(),
             node,
             coverage,
             parties,
@@ -153,10 +174,17 @@ impl Tables {
     fn record(&mut self, entry: &Entry, node: &str) -> Record {
         let TrackedConnection { protocol, original, translated, bytes, .. } = entry.connection;
         let tuple = |[client, server]: [_; 2]| Tuple { protocol, client, server };
+        let parties = entry.pods().map(|party| self.parties.index(party));
+        // The log keeps labels only once for each workload.
+        for (index, workload) in parties.into_iter().zip(entry.workloads()) {
+            if let Some(pod) = self.parties.values.get_mut(index).filter(|pod| pod.labels.is_empty()) {
+                pod.labels.clone_from(&workload.labels);
+            }
+        }
         Record {
             original: tuple(original),
             translated: tuple(translated),
-            parties: entry.pods().map(|party| self.parties.index(party)),
+            parties,
             decision: self.decisions.index(entry.decision(node)),
             path: entry.described.path,
             is_denial: entry.is_denial(),

@@ -4,13 +4,15 @@ use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use tartan_api::flows::{ConnectionKey, Description, FlowQuery};
-use tartan_dataplane::TrackedConnection;
+use tartan_api::explain::Verdict;
+use tartan_api::flows::{ConnectionKey, Description, FlowQuery, FlowReport};
 use tartan_dataplane::policy::Epoch;
+use tartan_dataplane::{ConnectionOrigin, TrackedConnection};
 use tartan_model::ProtocolNumber;
 
 use crate::descriptions::{Described, Descriptions};
 use crate::entry::{Entry, key_of};
+use crate::origins::Origins;
 use crate::snapshot::{Part, Snapshot};
 use crate::sums::Sums;
 
@@ -20,6 +22,11 @@ const MAX_FINISHED: usize = 32_768;
 const MAX_DENIED: usize = 8_192;
 /// Denied packets belong to one connection unless they are further apart. TCP retransmits at least this often (TCP_RTO_MAX).
 const MAX_DENIAL_GAP_US: u64 = 125_000_000;
+/// Conntrack keeps a closed connection this long, so a shorter absence of the agent leaves no gap in the sums.
+const MIN_INTERRUPTION_MS: u64 = 120_000;
+/// The number of interruptions that are remembered, and their maximum age.
+const MAX_INTERRUPTIONS: usize = 4;
+const MAX_INTERRUPTION_AGE_MS: u64 = 7 * 86_400_000;
 
 /// The newest records, and sums of the older ones.
 #[derive(Debug)]
@@ -66,7 +73,11 @@ impl History {
 pub struct FlowStore {
     node: String,
     started_ms: u64,
+    /// The time at which the sums begin. It precedes `started_ms` if they were restored.
+    sums_since_ms: u64,
+    interruptions: Vec<[u64; 2]>,
     descriptions: Descriptions,
+    origins: Origins,
     finished: History,
     denied: History,
     /// The position of each denied connection's latest record, counted from the first one ever.
@@ -79,11 +90,42 @@ impl FlowStore {
         FlowStore {
             node,
             started_ms: now_us / 1000,
+            sums_since_ms: now_us / 1000,
+            interruptions: Vec::new(),
             descriptions: Descriptions::new(now_us / 1000),
+            origins: Origins::default(),
             finished: History::new(MAX_FINISHED),
             denied: History::new(MAX_DENIED),
             denied_index: HashMap::new(),
         }
+    }
+
+    /// Restores the sums from a previous agent's report of the whole period. The log must still be empty.
+    pub fn restore(&mut self, saved: &FlowReport) {
+        // The clock may have been set back.
+        let saved_ms = saved.coverage.now.min(self.started_ms);
+        self.sums_since_ms = saved.coverage.sums_since.min(saved_ms);
+        self.finished.sums.restored_until = saved_ms;
+        let absence =
+            (self.started_ms - saved_ms > MIN_INTERRUPTION_MS).then_some([saved_ms, self.started_ms]);
+        self.interruptions = saved.coverage.interruptions.iter().copied().chain(absence).collect();
+        self.interruptions.drain(..self.interruptions.len().saturating_sub(MAX_INTERRUPTIONS));
+        for sum in &saved.sums {
+            let parties = sum.parties.map(|index| saved.parties.get(index));
+            if let ([Some(client), Some(server)], Some(decision)) =
+                (parties, saved.decisions.get(sum.decision))
+            {
+                let part =
+                    if decision.verdict == Verdict::Deny { &mut self.denied } else { &mut self.finished };
+                let parties = [client, server].map(|party| self.descriptions.share_party(party));
+                part.sums.restore(sum, parties, self.descriptions.share_decision(decision));
+            }
+        }
+    }
+
+    /// Records that a connection which begins now was not opened by an application. `ends` are its addresses before NAT.
+    pub fn set_origin(&mut self, protocol: u8, ends: [SocketAddr; 2], origin: ConnectionOrigin, now_us: u64) {
+        self.origins.insert(protocol, ends, origin, now_us);
     }
 
     /// Records that pods or policies may have changed, so that new connections need new descriptions.
@@ -115,7 +157,7 @@ impl FlowStore {
         let described =
             self.find(&connection).unwrap_or_else(|| Some(self.share(describe(&key_of(&connection))?)));
         if let Some(described) = described {
-            self.finished.push(Entry::ended(connection, described, None), &self.node);
+            self.finished.push(Entry::ended(self.origins.complete(connection), described, None), &self.node);
         }
     }
 
@@ -150,7 +192,7 @@ impl FlowStore {
             }
         }
         let position = self.denied.evicted + self.denied.entries.len();
-        let connection = TrackedConnection {
+        let connection = self.origins.complete(TrackedConnection {
             id: 0,
             protocol,
             original: ends,
@@ -158,9 +200,11 @@ impl FlowStore {
             start_us: Some(now_us),
             end_us: Some(now_us),
             is_answered: false,
+            is_assured: false,
+            origin: ConnectionOrigin::Application,
             allowed_in: None,
             bytes: Some(bytes),
-        };
+        });
         self.denied_index.insert((protocol, ends), position);
         if let Some(oldest) = self.denied.push(Entry::ended(connection, described, Some(epoch)), &self.node) {
             let key = (oldest.connection.protocol, oldest.connection.original);
@@ -177,11 +221,17 @@ impl FlowStore {
         let recent = tracked
             .into_iter()
             .filter(|connection| connection.end_us.is_none_or(|end| end / 1000 >= since_ms));
+        let oldest_ms = since_ms.max(now_ms.saturating_sub(MAX_INTERRUPTION_AGE_MS));
+        let is_relevant = |[_, end]: &[u64; 2]| query.with_sums && *end >= oldest_ms;
         Snapshot {
             node: self.node.clone(),
             started_ms: self.started_ms,
+            sums_since_ms: self.sums_since_ms,
+            interruptions: self.interruptions.iter().copied().filter(is_relevant).collect(),
             now_ms,
-            tracked: recent.map(|connection| (connection, self.find(&connection))).collect(),
+            tracked: recent
+                .map(|connection| (self.origins.complete(connection), self.find(&connection)))
+                .collect(),
             late: HashMap::new(),
             finished: self.finished.part(since_ms, query.with_sums),
             denied: self.denied.part(since_ms, query.with_sums),

@@ -3,19 +3,31 @@
 mod yaml;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
+use tartan_api::container::{COMPOSE_PROJECT, NAME_SERVERS};
 use tartan_api::explain::Side;
 use tartan_api::flows::{Party, PartyKind};
-use tartan_model::{Cidr, Family, ProtocolNumber};
+use tartan_model::{Cidr, Family, Names, ProtocolNumber};
+use tartan_objects::label::POD_NAME_LABEL;
 
-use crate::Edge;
+use crate::filter::DNS_PORT;
 use crate::workload::NAME_LABELS;
+use crate::{Edge, stable_labels};
 
 type Labels = BTreeMap<String, String>;
 
 /// Labels that distinguish several installations or parts of one application.
 const QUALIFYING_LABELS: [&str; 4] =
-    ["com.docker.compose.project", "app.kubernetes.io/instance", "app.kubernetes.io/component", "component"];
+    [COMPOSE_PROJECT, "app.kubernetes.io/instance", "app.kubernetes.io/component", "component"];
+
+/// Maximum length of a label's value.
+const MAX_LABEL_VALUE: usize = 63;
+const TCP: u8 = 6;
+const UDP: u8 = 17;
+
+/// A workload's namespace and name.
+pub type WorkloadName = (String, String);
 
 /// What is known of the cluster apart from its traffic.
 #[derive(Debug, Clone, Default)]
@@ -24,16 +36,30 @@ pub struct Cluster {
     pub pods: Vec<Party>,
     /// The address ranges of all pods.
     pub pools: Vec<Cidr>,
+    /// All addresses from which nodes connect to pods.
+    pub node_addresses: BTreeSet<IpAddr>,
+    /// The protocols and ports that each workload has published on its nodes.
+    pub published: BTreeMap<WorkloadName, BTreeSet<(u8, u16)>>,
+}
+
+/// Choices that the user has made.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Options {
+    /// True to allow only the observed clients of published ports.
+    pub seen_clients_only: bool,
+    /// True to allow the whole namespace of a pod that no selector can name.
+    pub whole_namespaces: bool,
 }
 
 /// The other end that a rule allows.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Peer {
+    AllPods,
     Pods { namespace: String, selector: Labels },
     Range { cidr: Cidr, except: Vec<Cidr> },
 }
 
-/// A rule for one workload or other party.
+/// A rule for one workload or other party. Without peers, it allows everyone.
 #[derive(Debug, Clone, Default)]
 struct Rule {
     peers: BTreeSet<Peer>,
@@ -41,7 +67,7 @@ struct Rule {
     ports: BTreeSet<(u8, u16)>,
 }
 
-/// The policy of one workload.
+/// The policy of one workload, or the default deny of a namespace.
 #[derive(Debug, Clone)]
 pub struct Policy {
     namespace: String,
@@ -54,7 +80,16 @@ pub struct Policy {
 impl Policy {
     /// Returns the policy as a YAML document.
     pub fn to_yaml(&self) -> String {
-        yaml::document(self)
+        yaml::document(self, "networking.k8s.io/v1", "NetworkPolicy")
+    }
+
+    /// Returns the policy as a staged policy of this API version.
+    pub fn to_staged_yaml(&self, api_version: &str) -> String {
+        yaml::document(self, api_version, "StagedKubernetesNetworkPolicy")
+    }
+
+    fn rule(&mut self, side: Side, name: String) -> &mut Rule {
+        self.rules.entry(side).or_default().entry(name).or_default()
     }
 }
 
@@ -62,68 +97,119 @@ impl Policy {
 #[derive(Debug)]
 pub struct Suggester<'a> {
     cluster: &'a Cluster,
-    /// The selector of each workload, by namespace and name.
-    selectors: BTreeMap<(String, String), Labels>,
+    options: Options,
+    /// The selector of each workload.
+    selectors: BTreeMap<WorkloadName, Labels>,
+    /// The ports of each workload that stay open to everyone.
+    published: BTreeMap<WorkloadName, BTreeSet<(u8, u16)>>,
     warnings: BTreeSet<String>,
 }
 
 impl<'a> Suggester<'a> {
-    /// Creates a suggester for a cluster.
-    pub fn new(cluster: &'a Cluster) -> Suggester<'a> {
-        Suggester { cluster, selectors: BTreeMap::new(), warnings: BTreeSet::new() }
+    pub fn new(cluster: &'a Cluster, options: Options) -> Suggester<'a> {
+        let (selectors, published, warnings) = Default::default();
+        Suggester { cluster, options, selectors, published, warnings }
     }
 
-    /// Returns the warnings.
     pub fn warnings(self) -> BTreeSet<String> {
         self.warnings
     }
 
-    /// Returns a policy for each selected workload with traffic. It allows these edges and denies everything else.
-    pub fn restrict(&mut self, edges: &[&Edge], is_selected: impl Fn(&Party) -> bool) -> Vec<Policy> {
-        let mut policies: BTreeMap<(&Option<String>, &Option<String>), Option<Policy>> = BTreeMap::new();
+    /// Returns true if a rule can allow this party. That is not so for a removed container without labels.
+    pub fn can_name(&mut self, party: &Party) -> bool {
+        party.kind != PartyKind::Pod || self.options.whole_namespaces || !self.selector(party).is_empty()
+    }
+
+    /// Returns a policy for each selected workload with traffic, and for each of `quiet` that has published a port. It allows
+    /// these edges and the published ports, and denies everything else.
+    pub fn restrict(
+        &mut self,
+        edges: &[&Edge],
+        quiet: &[&Party],
+        is_selected: impl Fn(&Party) -> bool,
+    ) -> Vec<Policy> {
+        if !self.options.seen_clients_only {
+            self.published.clone_from(&self.cluster.published);
+            for edge in
+                edges.iter().filter(|edge| edge.source.kind == PartyKind::Outside && edge.is_translated)
+            {
+                let ports = ProtocolNumber(edge.latest.protocol).has_ports().then(|| port_of(edge));
+                self.published.entry(workload_of(&edge.destination)).or_default().extend(ports);
+            }
+        }
+        let mut policies: BTreeMap<WorkloadName, Option<Policy>> = BTreeMap::new();
+        for party in quiet.iter().filter(|party| is_selected(party)) {
+            if self.published.contains_key(&workload_of(party)) {
+                policies.insert(workload_of(party), self.policy_of_workload(party));
+            }
+        }
         for (edge, side) in edges.iter().flat_map(|edge| Side::ALL.map(|side| (*edge, side))) {
             let (subject, _) = ends(edge, side);
-            if subject.kind != PartyKind::Pod || !is_selected(subject) {
-                continue;
-            }
-            let policy = policies.entry((&subject.namespace, &subject.workload));
-            let name = || format!("{}-observed", display_name(subject));
-            if let Some(policy) = policy.or_insert_with(|| self.empty_policy(subject, &name(), &Side::ALL)) {
+            if subject.kind == PartyKind::Pod
+                && is_selected(subject)
+                && let Some(policy) =
+                    policies.entry(workload_of(subject)).or_insert_with(|| self.policy_of_workload(subject))
+            {
                 self.add_rule(policy, edge, side);
             }
         }
         policies.into_values().flatten().collect()
     }
 
+    /// Returns a policy that isolates all pods of a namespace. They may still use the cluster's DNS servers among these edges,
+    /// so that a new workload shows which connections it needs.
+    pub fn default_deny(&mut self, namespace: &str, edges: &[&Edge]) -> Policy {
+        let rules = Side::ALL.map(|side| (side, BTreeMap::new())).into();
+        let mut policy = Policy {
+            namespace: namespace.into(),
+            name: "default-deny".into(),
+            selector: Labels::new(),
+            rules,
+        };
+        let is_of_cluster = |edge: &Edge| edge.destination.kind == PartyKind::Pod || is_node_resolver(edge);
+        for edge in edges.iter().filter(|edge| is_dns(edge) && edge.is_answered && is_of_cluster(edge)) {
+            self.add_rule(&mut policy, edge, Side::Egress);
+        }
+        policy
+    }
+
     /// Returns the smallest policy that allows an edge at one of its ends, if a NetworkPolicy can.
     pub fn allow(&mut self, edge: &Edge, side: Side) -> Option<Policy> {
         let (subject, peer) = ends(edge, side);
         let word = if side == Side::Ingress { "from" } else { "to" };
-        let name =
-            format!("{}-{word}-{}-{}", display_name(subject), display_name(peer), edge.latest.server.port());
+        let (protocol, port) = port_of(edge);
+        let suffix = if protocol == TCP { String::new() } else { format!("-{}", ProtocolNumber(protocol)) };
+        // Workloads of two namespaces may have the same name.
+        let foreign = peer.namespace.as_ref().filter(|_| peer.namespace != subject.namespace);
+        let prefix = foreign.map(|namespace| format!("{namespace}-")).unwrap_or_default();
+        let name = format!("{}-{word}-{prefix}{}-{port}{suffix}", display_name(subject), display_name(peer));
         let mut policy = self.empty_policy(subject, &name, &[side])?;
         self.add_rule(&mut policy, edge, side);
         policy.rules.values().any(|rules| !rules.is_empty()).then_some(policy)
     }
 
+    fn policy_of_workload(&mut self, subject: &Party) -> Option<Policy> {
+        let mut policy =
+            self.empty_policy(subject, &format!("{}-observed", display_name(subject)), &Side::ALL)?;
+        if let Some(ports) = self.published.get(&workload_of(subject)).filter(|ports| !ports.is_empty()) {
+            policy.rule(Side::Ingress, "published ports, open to everyone".into()).ports.extend(ports);
+        }
+        Some(policy)
+    }
+
     fn empty_policy(&mut self, subject: &Party, name: &str, sides: &[Side]) -> Option<Policy> {
         let (namespace, selector) = (subject.namespace.clone()?, self.selector(subject));
-        if selector.is_empty() {
-            self.warnings.insert(format!(
-                "{} gets no policy for the time in which it had no labels",
-                full_name(subject)
-            ));
-            return None;
-        }
         let rules = sides.iter().map(|side| (*side, BTreeMap::new())).collect();
-        Some(Policy { namespace, name: object_name(name), selector, rules })
+        (!selector.is_empty()).then(|| Policy { namespace, name: object_name(name), selector, rules })
     }
 
     fn add_rule(&mut self, policy: &mut Policy, edge: &Edge, side: Side) {
         let (subject, peer) = ends(edge, side);
-        let protocol = ProtocolNumber(edge.latest.protocol);
+        let (protocol, port) = (ProtocolNumber(edge.latest.protocol), port_of(edge));
         // A node always reaches its own pods.
-        if side == Side::Ingress && peer.kind == PartyKind::Node && !edge.crosses_nodes {
+        let is_from_own_node = peer.kind == PartyKind::Node && !edge.crosses_nodes;
+        let is_published = self.published.get(&workload_of(subject)).is_some_and(|it| it.contains(&port));
+        if side == Side::Ingress && (is_from_own_node || is_published) {
             return;
         }
         if !protocol.has_ports() || edge.latest.server.port() == 0 {
@@ -134,12 +220,30 @@ impl<'a> Suggester<'a> {
             ));
             return;
         }
-        let peers = self.peers(edge, peer, subject);
+        let (name, peers) = match (side, peer.kind) {
+            (Side::Ingress, PartyKind::Pod) if is_dns(edge) => {
+                ("DNS for all pods".into(), vec![Peer::AllPods])
+            }
+            (Side::Ingress, PartyKind::Node) => ("all nodes".into(), self.nodes(edge, subject)),
+            _ => (rule_name(peer, edge), self.peers(edge, peer, subject)),
+        };
         if !peers.is_empty() {
-            let rule = policy.rules.entry(side).or_default().entry(rule_name(peer, edge)).or_default();
+            let rule = policy.rule(side, name);
             rule.peers.extend(peers);
-            rule.ports.insert((protocol.0, edge.latest.server.port()));
+            // Clients repeat a query over TCP if the answer is large (RFC 7766).
+            rule.ports.extend(if is_dns(edge) { vec![(TCP, DNS_PORT), (UDP, DNS_PORT)] } else { vec![port] });
         }
+    }
+
+    /// Any node may be the next client, and its address depends on where the pod runs.
+    fn nodes(&mut self, edge: &Edge, subject: &Party) -> Vec<Peer> {
+        self.warnings.insert(format!(
+            "{} accepts connections from nodes, which a rule can only list by address; update it when you add a node",
+            full_name(subject)
+        ));
+        let all =
+            self.cluster.node_addresses.iter().chain(&edge.addresses).map(|address| Cidr::host(*address));
+        Cidr::aggregate(all).into_iter().map(|cidr| Peer::Range { cidr, except: Vec::new() }).collect()
     }
 
     fn peers(&mut self, edge: &Edge, peer: &Party, subject: &Party) -> Vec<Peer> {
@@ -147,10 +251,12 @@ impl<'a> Suggester<'a> {
         match (peer.kind, &peer.namespace) {
             (PartyKind::Pod, Some(namespace)) => {
                 let selector = self.selector(peer);
+                if selector.is_empty() && !self.options.whole_namespaces {
+                    return Vec::new();
+                }
                 if selector.is_empty() {
-                    self.warnings.insert(format!(
-                        "{name} has no labels, so rules for it allow all pods of {namespace}"
-                    ));
+                    self.warnings
+                        .insert(format!("rules for pods without labels allow all pods of {namespace}"));
                 }
                 vec![Peer::Pods { namespace: namespace.clone(), selector }]
             }
@@ -171,35 +277,56 @@ impl<'a> Suggester<'a> {
                     |family| Peer::Range { cidr: Cidr::everything(family), except: pools(family).collect() };
                 families.into_iter().map(range).collect()
             }
-            _ => edge
-                .addresses
-                .iter()
-                .map(|it| Peer::Range { cidr: Cidr::host(*it), except: Vec::new() })
-                .collect(),
+            _ => {
+                if !is_node_resolver(edge) {
+                    self.warnings.insert(format!(
+                        "the rule of {subject} for port {} names only the observed addresses ({}); it breaks if they change",
+                        edge.latest.server.port(),
+                        Names::first(3, edge.addresses.iter()),
+                    ));
+                }
+                edge.addresses
+                    .iter()
+                    .map(|it| Peer::Range { cidr: Cidr::host(*it), except: Vec::new() })
+                    .collect()
+            }
         }
     }
 
-    /// Returns the labels that name a workload, or all its labels if those would also select another workload.
+    /// Returns the labels that name a workload, or all its labels if those would also select another workload. A single pod
+    /// without an identifying label is selected by its name. The result is empty if that pod is gone.
     fn selector(&mut self, party: &Party) -> Labels {
-        let key = (party.namespace.clone().unwrap_or_default(), party.workload.clone().unwrap_or_default());
+        let key = workload_of(party);
         if let Some(known) = self.selectors.get(&key) {
             return known.clone();
         }
         let neighbors = || self.cluster.pods.iter().filter(|pod| pod.namespace == party.namespace);
+        let own = || neighbors().filter(|pod| pod.workload == party.workload);
         let has = |pod: &Party, key: &String, value: &String| pod.labels.get(key) == Some(value);
         let other_match = |selector: &Labels| {
             neighbors().find(|pod| {
                 pod.workload != party.workload && selector.iter().all(|(key, value)| has(pod, key, value))
             })
         };
-        let mut all = party.labels.clone();
-        all.retain(|key, value| {
-            neighbors().filter(|pod| pod.workload == party.workload).all(|pod| has(pod, key, value))
-        });
+        let current = own().next().filter(|_| party.labels.is_empty());
+        let mut all = current.map_or_else(|| party.labels.clone(), |pod| stable_labels(&pod.labels));
+        all.retain(|key, value| own().all(|pod| has(pod, key, value)));
         let name = NAME_LABELS.into_iter().find(|key| all.contains_key(*key));
         let mut short = all.clone();
         short.retain(|key, _| Some(key.as_str()) == name || QUALIFYING_LABELS.contains(&key.as_str()));
-        let selector = if name.is_some() && other_match(&short).is_none() { short } else { all };
+        // Other labels of a single container may come from its image.
+        let is_identified = name.is_some() || all.values().any(|value| *value == key.1);
+        let is_single = own().next().is_some() && own().all(|pod| pod.pod == party.workload);
+        let selector = if name.is_some() && other_match(&short).is_none() {
+            short
+        } else if is_single
+            && key.1.len() <= MAX_LABEL_VALUE
+            && (!is_identified || other_match(&all).is_some())
+        {
+            [(POD_NAME_LABEL.into(), key.1.clone())].into()
+        } else {
+            all
+        };
         if let Some(other) = other_match(&selector).filter(|_| !selector.is_empty()) {
             let (name, other) = (full_name(party), full_name(other));
             self.warnings.insert(format!(
@@ -209,6 +336,27 @@ impl<'a> Suggester<'a> {
         self.selectors.insert(key, selector.clone());
         selector
     }
+}
+
+/// Returns the namespace and the name of a party's workload.
+pub fn workload_of(party: &Party) -> WorkloadName {
+    (party.namespace.clone().unwrap_or_default(), party.workload.clone().unwrap_or_default())
+}
+
+fn port_of(edge: &Edge) -> (u8, u16) {
+    (edge.latest.protocol, edge.latest.server.port())
+}
+
+fn is_dns(edge: &Edge) -> bool {
+    matches!(port_of(edge), (TCP | UDP, DNS_PORT))
+}
+
+/// Returns true for lookups at an address that every node has: that of Tartan's DNS server, or of a local cache.
+fn is_node_resolver(edge: &Edge) -> bool {
+    let is_on_node = |address: &IpAddr| {
+        NAME_SERVERS.contains(address) || matches!(address, IpAddr::V4(address) if address.is_link_local())
+    };
+    is_dns(edge) && edge.destination.kind != PartyKind::Pod && edge.addresses.iter().all(is_on_node)
 }
 
 /// Returns the end that a policy for one direction selects, and the other end.
@@ -222,6 +370,7 @@ fn ends(edge: &Edge, side: Side) -> (&Party, &Party) {
 /// External ends get a rule for each port, because each port has its own addresses.
 fn rule_name(peer: &Party, edge: &Edge) -> String {
     match peer.kind {
+        _ if is_node_resolver(edge) => "the DNS server of the node".into(),
         PartyKind::Outside => {
             format!("outside, {} port {}", ProtocolNumber(edge.latest.protocol), edge.latest.server.port())
         }

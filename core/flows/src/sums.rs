@@ -3,14 +3,15 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 
-use tartan_api::flows::{ConnectionKey, Crossing, Decision, Party, PartyKind, Totals};
+use tartan_api::flows::{ConnectionKey, Crossing, Decision, Outcome, Party, PartyKind, Sum, Totals};
 use tartan_model::Family;
 
 use crate::entry::{Entry, key_of};
 use crate::interner::Shared;
 
 /// Maximum number of sums. When it is reached, a quarter of the sums is dropped. Sums of unanswered connections are dropped
-/// first, so that a port scan cannot displace real traffic. The oldest sums are dropped next.
+/// first, so that a port scan cannot displace real traffic. Those of pods without labels follow, because every `docker run --rm`
+/// has a new name. The oldest sums are dropped next.
 const MAX_SUMS: usize = 8_192;
 /// A sum with this many addresses may have had more.
 pub(crate) const MAX_ADDRESSES: usize = 17;
@@ -21,6 +22,9 @@ pub(crate) struct SumKey {
     pub(crate) decision: Shared<Decision>,
     pub(crate) crossing: Crossing,
     pub(crate) is_answered: bool,
+    pub(crate) outcome: Option<Outcome>,
+    pub(crate) is_incidental: bool,
+    pub(crate) is_translated: bool,
     protocol: u8,
     port: u16,
     /// Set if one end is not a pod, so that each family has its own room for addresses.
@@ -32,6 +36,7 @@ pub(crate) struct SumValue {
     pub(crate) latest: ConnectionKey,
     pub(crate) addresses: BTreeSet<IpAddr>,
     pub(crate) totals: Totals,
+    pub(crate) last_start: u64,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -41,6 +46,8 @@ pub(crate) struct Sums {
     pub(crate) dropped_until: Option<u64>,
     /// The latest time in any dropped sum of unanswered or denied connections.
     pub(crate) unanswered_dropped_until: Option<u64>,
+    /// Connections that began before this time are already counted in the restored sums.
+    pub(crate) restored_until: u64,
 }
 
 impl Sums {
@@ -54,6 +61,15 @@ impl Sums {
         if is_passed_on && !entry.is_denial() {
             return;
         }
+        let last = entry.last_ms();
+        let first = entry.start_ms().unwrap_or(last);
+        let is_counted = entry.start_ms().unwrap_or(0) < self.restored_until;
+        // The previous agent knew the pods of such a connection. This one only learns how long it stays open.
+        let has_unknown_end = parties.iter().any(|party| party.kind == PartyKind::UnknownPod);
+        if is_counted && (last < self.restored_until || has_unknown_end) {
+            return;
+        }
+        let [bytes_sent, bytes_received] = entry.connection.bytes.filter(|_| !is_counted).unwrap_or_default();
         let ends = parties.iter().zip([latest.client, latest.server.ip()]);
         let address =
             ends.filter(|(party, _)| party.kind != PartyKind::Pod).map(|(_, address)| address).next();
@@ -62,31 +78,56 @@ impl Sums {
             decision: entry.decision(node).clone(),
             crossing: entry.crossing(node),
             is_answered: entry.connection.is_answered,
+            outcome: entry.outcome(node),
+            is_incidental: entry.is_incidental(),
+            is_translated: entry.connection.original[1] != entry.connection.translated[1],
             protocol: latest.protocol,
             port: latest.server.port(),
             family: address.map(Family::of),
         };
+        let totals = Totals { connections: u64::from(!is_counted), bytes_sent, bytes_received, first, last };
+        self.insert(key, latest, address, totals, first);
+    }
+
+    /// Adds a sum that a previous agent has saved.
+    pub(crate) fn restore(&mut self, sum: &Sum, parties: [Shared<Party>; 2], decision: Shared<Decision>) {
+        let Sum { crossing, is_answered, outcome, is_incidental, is_translated, latest, .. } = *sum;
+        let (protocol, port) = (latest.protocol, latest.server.port());
+        let family = sum.addresses.first().copied().map(Family::of);
+        let key = SumKey {
+            parties,
+            decision,
+            crossing,
+            is_answered,
+            outcome,
+            is_incidental,
+            is_translated,
+            protocol,
+            port,
+            family,
+        };
+        self.insert(key, latest, sum.addresses.iter().copied(), sum.totals, sum.last_start);
+    }
+
+    fn insert(
+        &mut self,
+        key: SumKey,
+        latest: ConnectionKey,
+        addresses: impl IntoIterator<Item = IpAddr>,
+        totals: Totals,
+        last_start: u64,
+    ) {
         if self.all.len() >= MAX_SUMS && !self.all.contains_key(&key) {
             self.make_room();
         }
-        let [bytes_sent, bytes_received] = entry.connection.bytes.unwrap_or_default();
-        let last = entry.last_ms();
-        let totals = Totals {
-            connections: 1,
-            bytes_sent,
-            bytes_received,
-            first: entry.start_ms().unwrap_or(last),
-            last,
-        };
-        let empty = || SumValue { latest, addresses: BTreeSet::new(), totals: Totals::default() };
+        let empty = || SumValue { latest, addresses: BTreeSet::new(), totals: Totals::default(), last_start };
         let sum = self.all.entry(key).or_insert_with(empty);
-        if last >= sum.totals.last {
+        if totals.last >= sum.totals.last {
             sum.latest = latest;
         }
-        if sum.addresses.len() < MAX_ADDRESSES {
-            sum.addresses.extend(address);
-        }
-        sum.totals = added(sum.totals, totals);
+        let room = MAX_ADDRESSES.saturating_sub(sum.addresses.len());
+        sum.addresses.extend(addresses.into_iter().take(room));
+        (sum.totals, sum.last_start) = (added(sum.totals, totals), sum.last_start.max(last_start));
     }
 
     /// Returns the sums that have a connection at or after a time.
@@ -97,8 +138,12 @@ impl Sums {
     }
 
     fn make_room(&mut self) {
-        let rank = |key: &SumKey, sum: &SumValue| (key.is_answered, sum.totals.last);
-        let mut ranks: Vec<(bool, u64)> = self.all.iter().map(|(key, sum)| rank(key, sum)).collect();
+        let rank = |key: &SumKey, sum: &SumValue| {
+            let is_unlabeled =
+                |party: &Shared<Party>| party.kind == PartyKind::Pod && party.labels.is_empty();
+            (key.is_answered, !key.parties.iter().any(is_unlabeled), sum.totals.last)
+        };
+        let mut ranks: Vec<(bool, bool, u64)> = self.all.iter().map(|(key, sum)| rank(key, sum)).collect();
         let (lower, limit, _) = ranks.select_nth_unstable(MAX_SUMS / 4);
         // All open connections have the same time.
         let mut ties = 1 + lower.iter().filter(|rank| *rank == limit).count();
@@ -116,8 +161,8 @@ impl Sums {
 
 /// Returns the totals of two sets of connections.
 pub(crate) fn added(one: Totals, other: Totals) -> Totals {
-    if one.connections == 0 || other.connections == 0 {
-        return if one.connections == 0 { other } else { one };
+    if one == Totals::default() || other == Totals::default() {
+        return if one == Totals::default() { other } else { one };
     }
     Totals {
         connections: one.connections.saturating_add(other.connections),

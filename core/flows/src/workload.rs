@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use tartan_api::container::{COMPOSE_PROJECT, COMPOSE_SERVICE};
+
 type Labels = BTreeMap<String, String>;
 
 /// Labels that name an application, the most specific first.
 pub(crate) const NAME_LABELS: [&str; 5] =
-    ["com.docker.compose.service", "app.kubernetes.io/name", "app", "k8s-app", "name"];
+    [COMPOSE_SERVICE, "app.kubernetes.io/name", "app", "k8s-app", "name"];
 
 /// Labels that differ between the pods or the versions of one workload.
 const VOLATILE_LABELS: [&str; 11] = [
@@ -24,7 +26,7 @@ const VOLATILE_LABELS: [&str; 11] = [
 ];
 
 /// The labels that Docker Compose sets and that are the same for all containers of a service.
-const COMPOSE_LABELS: [&str; 2] = ["com.docker.compose.project", "com.docker.compose.service"];
+const COMPOSE_LABELS: [&str; 2] = [COMPOSE_PROJECT, COMPOSE_SERVICE];
 
 /// A CronJob appends the scheduled time in minutes to the names of its Jobs.
 const CRON_SUFFIX_DIGITS: usize = 8;

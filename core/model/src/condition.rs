@@ -78,9 +78,9 @@ codes! {
     Warning {
         AttachmentChanged, AuthorizerNameTaken, BgpFilterBypassed, BgpGatewayOffLink, BgpPasswordUnreadable,
         BgpPeerWithoutEffect, BorrowedAddressUnprotected, CalicoApiUnavailable, ContainerLabelsUnknown,
-        ContainersStayedDown, DenialLogUnavailable, DockerDnsNotSet, DockerNetworkDiffers,
+        ContainerNameShared, ContainersStayedDown, DenialLogUnavailable, DockerDnsNotSet, DockerNetworkDiffers,
         DockerNetworksNotIsolated, DockerUnreachable, EgressToNodeNotJudged, FamilyWithoutPool,
-        FlowtableBypassesPolicy, ForwardingUnfiltered, HttpRulesWithoutEffect, IpPoolSharedWithCalico,
+        FlowLogNotSaved, FlowtableBypassesPolicy, ForwardingUnfiltered, HttpRulesWithoutEffect, IpPoolSharedWithCalico,
         IpPoolWithoutEffect, IpsecUnusable, KernelLockedDown, LeftoverRuleNeeded, LoadBalancerFailed,
         ManifestNotApplied, ManifestOmitsSettings, MeshMismatch, MeshVersion, MtuLowered, NamesBlocked,
         NamesNotServed, NamespacesWithoutIpPool, NobodyAsks, NodesLackKinds, NodesLackProtections,

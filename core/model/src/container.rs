@@ -40,6 +40,9 @@ pub struct Container {
     /// Its runtime has not told its labels yet, by which policies select it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_labels: bool,
+    /// True if the container has a health check that has failed, or has not passed yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unhealthy: bool,
     /// True if the interface exchanges packets only within its network (`--internal`).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_internal: bool,
@@ -58,6 +61,7 @@ impl Container {
             runtime,
             names: Vec::new(),
             awaits_labels: false,
+            is_unhealthy: false,
             is_internal: false,
             extra_addresses: Vec::new(),
             ordinal: 0,

@@ -36,6 +36,9 @@ pub struct PublishedEndpoint {
     /// Additional DNS names under which containers can reach the pod, at most [`MAX_NAMES`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<Name>,
+    /// True if the container has a health check that has failed, or has not passed yet.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unhealthy: bool,
     /// The interface's MAC address, if the network is one layer 2 segment that spans all nodes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mac: Option<Mac>,
@@ -82,6 +85,8 @@ struct Written {
     #[serde(default)]
     names: Vec<Name>,
     #[serde(default)]
+    unhealthy: bool,
+    #[serde(default)]
     mac: Option<Mac>,
     #[serde(default)]
     since_ms: u64,
@@ -90,8 +95,18 @@ struct Written {
 impl TryFrom<Written> for PublishedEndpoint {
     type Error = EndpointTooLarge;
     fn try_from(written: Written) -> Result<Self, EndpointTooLarge> {
-        let Written { pod, network, addresses, labels, ports, service_account, mut names, mac, since_ms } =
-            written;
+        let Written {
+            pod,
+            network,
+            addresses,
+            labels,
+            ports,
+            service_account,
+            mut names,
+            unhealthy,
+            mac,
+            since_ms,
+        } = written;
         let has_many = addresses.len() > MAX_ADDRESSES || labels.len() > MAX_LABELS;
         if has_many || ports.len() > MAX_PORTS || names.len() > MAX_NAMES {
             let (addresses, labels) = (addresses.len(), labels.len());
@@ -108,6 +123,7 @@ impl TryFrom<Written> for PublishedEndpoint {
             ports,
             service_account,
             names,
+            unhealthy,
             mac,
             since_ms,
         })

@@ -13,6 +13,8 @@ pub use change::{InvalidLabelChange, LabelChange};
 
 /// Maximum number of labels on an object.
 pub const MAX_LABELS: usize = 256;
+/// A label that selectors see on every pod and container. Its value is the pod's name.
+pub const POD_NAME_LABEL: &str = "tartan.dev/name";
 /// Maximum number of requirements in a label selector.
 pub const MAX_REQUIREMENTS: usize = 256;
 

@@ -28,6 +28,8 @@ pub enum PolicyError {
         "{text} is not a port: use 1 to 65535, or a name of at most 15 lowercase letters, digits and single `-`"
     )]
     Port { text: String },
+    #[error("\"{0}\" is not a port name: remove the quotes around the number")]
+    QuotedPort(u16),
     #[error("endPort needs a numeric port")]
     EndWithoutPort,
     #[error("endPort {end} is below port {port}")]
@@ -44,6 +46,9 @@ pub enum PolicyError {
 impl PolicyError {
     /// Returns the error for an invalid port name.
     pub(crate) fn port(text: &str) -> PolicyError {
+        if let Ok(number @ 1..) = text.parse() {
+            return PolicyError::QuotedPort(number);
+        }
         PolicyError::Port { text: format!("{:?}", text.chars().take(64).collect::<String>()) }
     }
 }

@@ -486,6 +486,7 @@ fn labels<'a>(
         account,
         of_account: of_account.and_then(|(of, account)| accounts.get(&(of.clone(), account.to_owned()))),
         is_pod: !endpoint.is_host(),
+        pod: (!endpoint.is_host()).then_some(endpoint.name.as_str()),
         backends: None,
     }
 }

@@ -382,6 +382,7 @@ mod tests {
                 account: None,
                 of_account: None,
                 is_pod: true,
+                pod: None,
                 backends: None,
             })
         };

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use tartan_model::Name;
-use tartan_objects::label;
+use tartan_objects::label::{self, POD_NAME_LABEL};
 
 use crate::{Labels, Selector};
 
@@ -57,6 +57,8 @@ pub(crate) struct EndpointLabels<'a> {
     /// The labels of the endpoint's service account.
     pub(crate) of_account: Option<&'a LabelMap>,
     pub(crate) is_pod: bool,
+    /// The name of a pod, which is the default value of the label [`POD_NAME_LABEL`].
+    pub(crate) pod: Option<&'a str>,
     /// Value of the [`BACKENDS`] label, for a network set that represents Service backends or the pod IP pools.
     pub(crate) backends: Option<&'a str>,
 }
@@ -81,6 +83,7 @@ impl Labels for EndpointLabels<'_> {
             NAMESPACE => namespace,
             ACCOUNT => self.account,
             ORCHESTRATOR => self.is_pod.then_some(KUBERNETES),
+            POD_NAME_LABEL => self.own_value(name).or(self.pod),
             BACKENDS => self.backends,
             _ => self.own_value(name),
         }
@@ -132,13 +135,13 @@ fn is_internal(selector: &Selector) -> bool {
 }
 
 /// Returns the canonical name under which a label is indexed, since some labels are aliases of others. Returns `None`
-/// for the orchestrator label, which is not indexed because all pods have it.
+/// for the orchestrator and the pod's name, which are not indexed because all pods have them.
 pub(crate) fn indexed_name(label: &str) -> Option<&str> {
     let is_name = |prefix: &str, names: &[&str]| {
         let name = label.strip_prefix(prefix);
         name.is_some_and(|name| names.contains(&name))
     };
-    if label == ORCHESTRATOR {
+    if [ORCHESTRATOR, POD_NAME_LABEL].contains(&label) {
         None
     } else if is_name(NAMESPACE_PREFIX, &[NAME, CALICO_NAME]) {
         Some(NAMESPACE)

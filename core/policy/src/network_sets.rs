@@ -114,6 +114,7 @@ impl NetworkSet {
             account: None,
             of_account: None,
             is_pod: false,
+            pod: None,
             backends: self.backends.as_deref(),
         }
     }

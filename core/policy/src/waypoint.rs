@@ -153,6 +153,7 @@ mod tests {
                 account: None,
                 of_account: None,
                 is_pod: true,
+                pod: None,
                 backends: None,
             };
             for gateway in ["shop/w", "shop/v", "ops/w"].map(|name| name.parse::<ObjectName>().unwrap()) {

@@ -337,6 +337,12 @@ spec:
         - name: TARTAN_INTERFACE
           value: {{ toJson .Values.interface }}
 {{- end }}
+{{- if .Values.flowMetrics }}
+        - {name: TARTAN_FLOW_METRICS, value: "true"}
+{{- end }}
+{{- if .Values.flowFile }}
+        - {name: TARTAN_FLOW_FILE, value: /var/lib/tartan/flows.log}
+{{- end }}
         securityContext:
           seLinuxOptions: {type: spc_t}
           capabilities:

@@ -62,6 +62,14 @@ pub enum Owner {
     Container(String),
 }
 
+/// Whether an answer depends on the containers' health checks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Health {
+    /// Unhealthy containers are omitted, unless all are unhealthy.
+    Preferred,
+    Ignored,
+}
+
 /// Knows the names and addresses of containers.
 pub trait Directory: Send + Sync + 'static {
     /// Classifies a client. Must not block.
@@ -77,7 +85,7 @@ pub trait Directory: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if the answer is not known now.
-    fn addresses(&self, name: &str, client: IpAddr) -> Result<Vec<IpAddr>, NotNow>;
+    fn addresses(&self, name: &str, client: IpAddr, health: Health) -> Result<Vec<IpAddr>, NotNow>;
 
     /// Returns the container that has an address. May block for a second.
     ///

@@ -49,7 +49,7 @@ impl Directory for Containers {
         }
     }
 
-    fn addresses(&self, name: &str, client: IpAddr) -> Result<Vec<IpAddr>, NotNow> {
+    fn addresses(&self, name: &str, client: IpAddr, _: Health) -> Result<Vec<IpAddr>, NotNow> {
         Ok(match name {
             "web" | "www.example.org" => vec!["10.244.1.2".parse().unwrap(), "fd00::2".parse().unwrap()],
             "crowd" => (0..200).map(|last| Ipv4Addr::new(10, 244, 2, last).into()).collect(),

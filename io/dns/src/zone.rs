@@ -6,13 +6,13 @@ use hickory_proto::op::Query;
 use hickory_proto::rr::rdata::PTR;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 
-use crate::{Directory, NotNow, Owner};
+use crate::{Directory, Health, NotNow, Owner};
 
 /// The zone of containers, as the end of a fully qualified name.
 const ZONE: &str = ".tartan.";
-/// The subzone in which a name always means the containers of all hosts. Docker answers for `NAME.NETWORK` itself, with only its
+/// The subzones in which a name always means the containers of all hosts. Docker answers for `NAME.NETWORK` itself, with only its
 /// own host's containers, and its network has the name of the zone.
-const ALL_HOSTS: &str = ".all";
+const SUBZONES: [(&str, Health); 2] = [("all", Health::Ignored), ("healthy", Health::Preferred)];
 /// The zone of podman's own networks.
 const PODMAN: &str = ".dns.podman.";
 /// How long clients may cache a record, in seconds. A restarted container may have another address.
@@ -92,14 +92,19 @@ impl Lookup {
             // A container in both a podman network and a Tartan network queries both servers, in either order. NXDOMAIN from
             // the first server would end the lookup.
             Subject::Podman => Found::Declined,
-            Subject::Bare(name) => or(directory.addresses(name, client)?, Found::Elsewhere),
+            Subject::Bare(name) => {
+                or(directory.addresses(name, client, Health::Preferred)?, Found::Elsewhere)
+            }
             Subject::InZone(name) => {
-                let mut addresses = directory.addresses(name, client)?;
-                if let Some(name) = name.strip_suffix(ALL_HOSTS).filter(|_| addresses.is_empty()) {
-                    addresses = directory.addresses(name, client)?;
+                let mut addresses = directory.addresses(name, client, Health::Preferred)?;
+                let subzone = |label: &str| SUBZONES.into_iter().find(|(subzone, _)| *subzone == label);
+                if let Some((name, label)) = name.rsplit_once('.').filter(|_| addresses.is_empty())
+                    && let Some((_, health)) = subzone(label)
+                {
+                    addresses = directory.addresses(name, client, health)?;
                 }
                 // "No such name" would also deny all names below the subzone (RFC 8020).
-                let is_subzone = ALL_HOSTS.strip_prefix('.') == Some(name);
+                let is_subzone = subzone(name).is_some();
                 or(addresses, if is_subzone { Found::Records(Vec::new()) } else { Found::NoName })
             }
             Subject::Address(address) => match directory.owner(*address, client)? {

@@ -1,10 +1,15 @@
 //! The arguments of the commands that read the flow log.
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
 
 use clap::Args;
-use tartan_model::Name;
+use tartan_api::flows::Condition;
+use tartan_flows::filter::{parse_range, parse_selector};
+use tartan_model::{Cidr, Name, ProtocolNumber};
+
+const DAY_SECONDS: u64 = 86_400;
 
 /// The arguments of `flows`.
 #[derive(Debug, Args)]
@@ -12,19 +17,46 @@ use tartan_model::Name;
 Examples:
   tartan flows --since 5m -n shop
   tartan flows --denied --follow
+  tartan flows --failed --last 20         # refused or unanswered
+  tartan flows --workload shop/cart --exclude prometheus
   tartan flows --summary                  # sums by workload pair and port
   tartan flows --ssh root@h1 root@h2      # several machines
   tartan --lab lab flows                  # all nodes of a lab
   kubectl tartan flows -o json --follow   # all nodes, one object a line
 
-A connection that two nodes saw is listed once. Standard error reports how far back the answer reaches, and how many events were lost. If a node does not answer, the others are shown and the exit code is 3.")]
+On a terminal, the command shows the last 40 connections without working DNS lookups, unless you give --since or --last. A connection that two nodes saw is listed once. Standard error reports how far back the answer reaches, and how many events were lost. If a node does not answer, the others are shown and the exit code is 3.")]
 pub(crate) struct FlowsArgs {
-    /// Only connections that were open within this time, such as 90s, 5m or 2h [default: all, or none with --follow]
-    #[arg(long, value_name = "DURATION", value_parser = period)]
+    /// Only connections that were open within this time, such as 5m, or since a time in UTC, such as 14:30 or
+    /// 2026-12-28T14:30:00Z [default: all, or none with --follow]
+    #[arg(long, value_name = "DURATION|TIME", value_parser = period)]
     pub(crate) since: Option<Duration>,
     /// Only denied connections
     #[arg(long)]
     pub(crate) denied: bool,
+    /// Only connections that were allowed, but refused or not answered
+    #[arg(long, conflicts_with = "denied")]
+    pub(crate) failed: bool,
+    /// Only allowed connections that staged policies would deny
+    #[arg(long, conflicts_with = "denied")]
+    pub(crate) staged: bool,
+    /// Only the newest connections, at most this many
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), conflicts_with_all = ["follow", "summary"])]
+    pub(crate) last: Option<u32>,
+    /// Only connections from or to this workload
+    #[arg(long, value_name = "[NAMESPACE/]NAME")]
+    pub(crate) workload: Option<String>,
+    /// Only connections from or to this address or range
+    #[arg(long, value_name = "CIDR", value_parser = parse_range)]
+    pub(crate) address: Option<Cidr>,
+    /// Only connections from or to pods with these labels, such as app=web,tier!=cache
+    #[arg(short = 'l', long, value_name = "SELECTOR", value_parser = parse_selector)]
+    pub(crate) selector: Option<Condition>,
+    /// Only this protocol: tcp, udp, sctp, icmp or a number
+    #[arg(long)]
+    pub(crate) protocol: Option<ProtocolNumber>,
+    /// Omit the connections of this workload, pod, namespace, node, range or KEY=VALUE; can be repeated
+    #[arg(long, value_name = "NAME")]
+    pub(crate) exclude: Vec<String>,
     /// Only connections from or to this namespace
     #[arg(short, long, value_name = "NAMESPACE")]
     pub(crate) namespace: Option<Name>,
@@ -61,36 +93,99 @@ pub(crate) struct UiArgs {
     pub(crate) no_open: bool,
 }
 
+/// Selects the traffic that a command learns from.
+#[derive(Debug, Clone, Default, Args)]
+pub(crate) struct ObservedArgs {
+    /// Only use connections that were open within this time, such as 30m or 7d [default: all]
+    #[arg(long, value_name = "DURATION", value_parser = period)]
+    pub(crate) since: Option<Duration>,
+    /// Also use collected records, as `tartan flows -o json` and the setting flow_file write them; can be repeated
+    #[arg(long, value_name = "FILE|-")]
+    pub(crate) flows: Vec<PathBuf>,
+}
+
 /// The arguments of `policy suggest`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   tartan policy suggest -n shop --since 1h >shop.yaml
-  tartan plan -f shop.yaml
+  tartan policy suggest --default-deny --staged >staged.yaml
+  # a new workload under default deny
+  tartan policy suggest --workload shop/search --allow-denied
 
 Each workload with traffic gets a policy that allows its observed connections. Connections that did not occur in the period, such as a weekly backup, will be denied: review the output before you apply it. The exit code is 1 if the policies would deny an observed or established connection.")]
 pub(crate) struct SuggestArgs {
     /// Only write policies for this namespace
     #[arg(short, long, value_name = "NAMESPACE")]
     pub(crate) namespace: Option<Name>,
-    /// Only use connections that were open within this time, such as 30m or 7d [default: all]
-    #[arg(long, value_name = "DURATION", value_parser = period)]
-    pub(crate) since: Option<Duration>,
+    /// Only write the policy of this workload
+    #[arg(long, value_name = "[NAMESPACE/]NAME")]
+    pub(crate) workload: Option<String>,
+    /// Also allow that workload's denied connections, with further policies for its peers where they need one
+    #[arg(long, requires = "workload")]
+    pub(crate) allow_denied: bool,
+    /// Add a policy to each namespace that denies everything else, except DNS lookups
+    #[arg(long, conflicts_with = "workload")]
+    pub(crate) default_deny: bool,
+    /// Write staged policies, which are not enforced until `tartan policy promote`
+    #[arg(long)]
+    pub(crate) staged: bool,
+    /// Allow only the observed clients of published ports, instead of everyone
+    #[arg(long)]
+    pub(crate) seen_clients_only: bool,
+    /// For removed containers without labels, allow all pods of their namespace
+    #[arg(long)]
+    pub(crate) whole_namespaces: bool,
+    #[command(flatten)]
+    pub(crate) observed: ObservedArgs,
+}
+
+/// The arguments of `policy promote`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  tartan policy promote
+  tartan policy promote --since 7d
+
+The command enforces all staged policies, and then deletes them. It changes nothing if they would deny observed traffic (exit code 1), or if the flow log of a node cannot be read (exit code 3).")]
+pub(crate) struct PromoteArgs {
+    /// Do not check the policies against observed traffic
+    #[arg(long, conflicts_with_all = ["since", "flows"])]
+    pub(crate) force: bool,
+    #[command(flatten)]
+    pub(crate) observed: ObservedArgs,
 }
 
 /// The arguments of `policy lint` that concern the flow log.
 #[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("traffic").args(["since", "flows"]).multiple(true).requires("unused"))]
 pub(crate) struct UnusedArgs {
     /// Instead, list the rules that no connection in the flow log needed
     #[arg(long, conflicts_with = "files")]
     pub(crate) unused: bool,
-    /// With --unused, only use connections that were open within this time, such as 7d [default: all]
-    #[arg(long, value_name = "DURATION", value_parser = period, requires = "unused")]
-    pub(crate) since: Option<Duration>,
+    #[command(flatten)]
+    pub(crate) observed: ObservedArgs,
 }
 
+#[expect(clippy::disallowed_methods, reason = "the user names a time on the wall clock")]
 fn period(text: &str) -> Result<Duration, &'static str> {
-    humantime::parse_duration(text).map_err(|_| "expected a number with a unit, such as 90s, 5m, 2h or 7d")
+    period_until(text, SystemTime::now())
+}
+
+/// Parses a duration, or a time as the duration since then. A time of day means its last occurrence.
+fn period_until(text: &str, now: SystemTime) -> Result<Duration, &'static str> {
+    let since_1970 =
+        |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+    let of_day = |seconds: &str| humantime::parse_rfc3339(&format!("1970-01-01T{text:0>5}{seconds}Z")).ok();
+    if let Some(time) = of_day("").or_else(|| of_day(":00")) {
+        return Ok(Duration::from_secs((since_1970(now) + DAY_SECONDS - since_1970(time)) % DAY_SECONDS));
+    }
+    match humantime::parse_rfc3339_weak(text) {
+        Ok(time) => now.duration_since(time).map_err(|_| "that time is in the future; times are in UTC"),
+        Err(_) => humantime::parse_duration(text).map_err(
+            |_| "expected a number with a unit, such as 90s, 5m, 2h or 7d, or a time in UTC, such as 14:30",
+        ),
+    }
 }
 
 fn pod(text: &str) -> Result<(Option<Name>, Name), String> {
@@ -104,4 +199,24 @@ fn pod(text: &str) -> Result<(Option<Name>, Name), String> {
 fn loopback(text: &str) -> Result<SocketAddr, &'static str> {
     let address = text.parse::<SocketAddr>().ok().filter(|address| address.ip().is_loopback());
     address.ok_or("expected 127.0.0.1:PORT or [::1]:PORT; to use the page from another machine, forward the port with ssh -L")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_period_is_a_duration_or_the_time_since_a_moment() {
+        let now = humantime::parse_rfc3339("2026-12-28T10:00:00Z").unwrap();
+        for (text, seconds) in [
+            ("5m", 300),
+            ("9:30", 1800),
+            ("09:59:50", 10),
+            ("11:00", 82_800),
+            ("2026-12-27T10:00:00Z", 86_400),
+        ] {
+            assert_eq!(period_until(text, now), Ok(Duration::from_secs(seconds)), "{text}");
+        }
+        assert!(["5", "25:00", "2027-01-01T00:00:00Z"].iter().all(|text| period_until(text, now).is_err()));
+    }
 }

@@ -9,7 +9,7 @@ use tartan_api::verb::GraphFocus;
 use tartan_model::{Name, PodName, ProtocolNumber};
 use tartan_objects::http::HttpRequest;
 
-use super::{SuggestArgs, UnusedArgs};
+use super::{ObservedArgs, PromoteArgs, SuggestArgs, UnusedArgs};
 use crate::commands::lab::OneFamily;
 use crate::input::usage::Usage;
 
@@ -36,7 +36,7 @@ Examples:
 
 The output also lists known faults on the client's and the server's node. On the client's node, it shows the path. Policies apply to a Service's backend pods, not to its address. Name one of those pods or, in Kubernetes, the Service's address and port.")]
 pub(crate) struct ExplainArgs {
-    /// The client: [NAMESPACE/]POD, an address, or node:NAME
+    /// The client: [NAMESPACE/]POD, a workload, an address, or node:NAME
     #[arg(value_name = "SRC")]
     pub(crate) source: Typed<Party>,
     /// The server, with its port: [NAMESPACE/]POD:PORT, ADDRESS:PORT, [ADDRESS]:PORT or node:NAME:PORT
@@ -99,17 +99,20 @@ impl Typed<Target> {
 }
 
 /// What is to be compared.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
+#[command(group = clap::ArgGroup::new("traffic").args(["since", "flows"]).multiple(true).requires("files"))]
 #[command(after_help = "\
 Examples:
   # as if the file were applied
   tartan plan -f network.yaml
-  # for scripts: exit with 1 if traffic is affected
+  # for scripts: exit with 1 if observed traffic would be denied
+  tartan plan -f policies/ --check-observed
+  # exit with 1 if any verdict would change
   tartan plan -f policies/ --check
   # compare two directories, without an agent
   tartan plan --from main/ --to branch/
 
-With files, the command lists outages, changed settings, changed verdicts, and this node's established connections that would be cut. Run it on other nodes to see their connections. Without files, it lists the changes that this node's kernel still needs.")]
+With files, the command first lists the traffic in the flow log of all nodes that would be denied. It then lists outages, changed settings, changed verdicts, and this node's established connections that would be cut. Run it on other nodes to see their connections. Without files, it lists the changes that this node's kernel still needs.")]
 pub(crate) struct PlanArgs {
     /// The objects to preview: a file, a directory with .yaml, .yml and .json files, or - for standard input
     #[arg(short, long = "file", value_name = "FILE|DIR|-")]
@@ -117,6 +120,14 @@ pub(crate) struct PlanArgs {
     /// Exit with code 1 if a verdict would change, or if traffic would or may be cut
     #[arg(long)]
     pub(crate) check: bool,
+    /// Exit with code 1 if traffic in the flow log would be denied, and with 3 if a node's log cannot be read
+    #[arg(long, requires = "files")]
+    pub(crate) check_observed: bool,
+    /// List every verdict that would change, also on a terminal and with --check-observed
+    #[arg(long)]
+    pub(crate) all: bool,
+    #[command(flatten)]
+    pub(crate) observed: ObservedArgs,
     /// Also list each change in this node's kernel
     #[arg(short, long)]
     pub(crate) verbose: bool,
@@ -174,6 +185,8 @@ The file is a list of {from: shop/web, to: 'shop/db:5432', verdict: allow}, with
     Graph(GraphArgs),
     /// Print NetworkPolicies that allow the connections in the flow log
     Suggest(SuggestArgs),
+    /// Enforce the staged policies, unless they would deny observed traffic
+    Promote(PromoteArgs),
 }
 
 /// The arguments of `policy graph`.

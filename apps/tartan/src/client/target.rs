@@ -21,9 +21,11 @@ pub(crate) const GLOBAL: &str = "Global options";
 
 /// The environment variable that names the agent's socket.
 const SOCKET_VARIABLE: &str = "TARTAN_SOCKET";
+/// The environment variable with the default hosts of `--ssh`, separated by spaces or commas.
+const SSH_VARIABLE: &str = "TARTAN_SSH";
 
 /// Flags that go with every verb, before or behind it.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub(crate) struct Shared {
     /// Output format; yaml is for commands that print objects
     #[arg(short, long, global = true, help_heading = GLOBAL, value_enum, value_name = "FORMAT", default_value_t)]
@@ -37,7 +39,7 @@ pub(crate) struct Shared {
     /// The lab node whose agent to query
     #[arg(long, global = true, help_heading = GLOBAL, value_name = "NODE")]
     pub(crate) node: Option<String>,
-    /// Query the agents of these machines with ssh; put it after the command and its arguments
+    /// Query the agents of these machines with ssh; put it after the command and its arguments [env: TARTAN_SSH]
     #[arg(long, global = true, help_heading = GLOBAL, value_name = "HOST", num_args = 1..)]
     pub(crate) ssh: Vec<SshHost>,
     /// The cluster whose agents are asked, if kubectl has called the program.
@@ -50,6 +52,25 @@ impl Shared {
     pub(crate) fn selects_many(&self) -> bool {
         !self.ssh.is_empty()
             || self.node.is_none() && self.socket.is_none() && (self.lab.is_some() || self.cluster.is_some())
+    }
+
+    /// Returns these flags with the hosts of `TARTAN_SSH`, or `None` if it is not set or the flags select other agents.
+    ///
+    /// # Errors
+    /// Fails if a host is not valid.
+    pub(crate) fn with_default_hosts(&self) -> Result<Option<Shared>, Usage> {
+        let is_chosen = self.names_socket() || self.node.is_some() || self.cluster.is_some();
+        let text = std::env::var(SSH_VARIABLE).ok().filter(|_| !is_chosen).unwrap_or_default();
+        let hosts = text.split([' ', ',']).filter(|host| !host.is_empty()).map(str::parse);
+        let ssh: Vec<SshHost> =
+            hosts.collect::<Result<_, _>>().map_err(|error| Usage(format!("{SSH_VARIABLE}: {error}")))?;
+        Ok((!ssh.is_empty()).then(|| Shared { ssh, ..self.clone() }))
+    }
+
+    /// Returns the flags for all nodes of the lab or the Kubernetes cluster, also if these name one of them.
+    pub(crate) fn for_all_nodes(&self) -> Shared {
+        let has_others = self.lab.is_some() || self.cluster.is_some();
+        Shared { node: self.node.clone().filter(|_| !has_others), ..self.clone() }
     }
 
     /// Prints an answer as JSON, or else as `text`.

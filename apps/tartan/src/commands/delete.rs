@@ -47,11 +47,31 @@ pub(crate) fn all(
     prompt: Prompt,
 ) -> Result<ExitCode> {
     let agent = agent(shared)?;
+    each(shared, &agent, &files::read(files, &Reading { namespace, ..Reading::default() })?, prompt)
+}
+
+/// Deletes all objects of a kind, in one namespace if one is given and the kind has namespaces.
+pub(crate) fn of_kind(
+    shared: &Shared,
+    kind: ObjectKind,
+    namespace: Option<&String>,
+    prompt: Prompt,
+) -> Result<ExitCode> {
+    let agent = agent(shared)?;
+    let mut objects: Vec<Object> = agent.ask(&Request::Get { kind, name: None })?;
+    let (total, namespace) = (objects.len(), namespace.filter(|_| kind.is_namespaced()));
+    objects.retain(|object| namespace.is_none_or(|it| object.name().starts_with(&format!("{it}/"))));
+    if objects.len() < total {
+        say(format_args!("note: other namespaces have {} more; -A deletes those too", total - objects.len()));
+    }
+    each(shared, &agent, &objects, prompt)
+}
+
+fn each(shared: &Shared, agent: &Agent, objects: &[Object], prompt: Prompt) -> Result<ExitCode> {
     let (mut deleted, mut failed) = (Vec::new(), None);
-    let objects = files::read(files, &Reading { namespace, ..Reading::default() })?;
     let names: Vec<(ObjectKind, String)> =
         objects.iter().map(|object| (object.kind(), object.name())).collect();
-    prompt.confirm(|| consequences(&agent, &names))?;
+    prompt.confirm(|| consequences(agent, &names))?;
     for (kind, name) in names {
         match agent.ask::<Applied>(&Request::Delete { kind, name: name.clone() }) {
             Ok(applied) => deleted.push(applied),

@@ -1,17 +1,53 @@
-//! `tartan denied --follow`: shows packets as they are denied.
+//! `tartan denied --follow` and `--staged`: packets as they are denied, and what staged policies would deny.
 
+use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Result;
 use tartan_api::rpc::Request;
 use tartan_api::verb::{DeniedConnection, DeniedRow};
 
+use super::flows::Breakage;
+use super::inspect::sections;
+use crate::args::ObservedArgs;
 use crate::client::fleet::agent;
 use crate::client::target::Shared;
 use crate::output::table;
-use crate::output::{Output, json, offer, offer_text};
+use crate::output::terminal::Terminal;
+use crate::output::{Output, json, offer, offer_text, print_text, say};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Lists the observed traffic that staged policies would deny, and then the established connections that they would cut.
+pub(crate) fn staged(shared: &Shared) -> Result<ExitCode> {
+    let unchecked =
+        |error: &anyhow::Error| say(format_args!("warning: observed traffic was not checked: {error:#}"));
+    let breakage = Breakage::find(shared, &ObservedArgs::default(), Vec::new(), true);
+    if matches!(breakage, Ok(None)) {
+        say(format_args!("note: there are no staged policies"));
+    }
+    let Some(breakage) = breakage.inspect_err(unchecked).ok().flatten() else {
+        return sections(shared, Request::Staged, table::ending);
+    };
+    breakage.print_notes();
+    if shared.output == Output::Json {
+        if !breakage.rows.is_empty() {
+            say(format_args!(
+                "warning: observed traffic would be denied; list it with: tartan flows --staged --summary -o json"
+            ));
+        }
+    } else if Terminal::get().is_some() {
+        // The flow log includes the established connections of pods.
+        print_text(
+            &(table::breakage(&breakage)
+                + "-o wide also lists each established connection that would be cut\n"),
+        )?;
+        return breakage.require_answers().map(|()| ExitCode::SUCCESS);
+    } else if !breakage.rows.is_empty() {
+        print_text(&(table::breakage(&breakage) + "\nestablished connections:\n"))?;
+    }
+    sections(shared, Request::Staged, table::ending)
+}
 
 /// What is refused from now on: rows with what came since the last look.
 pub(crate) fn follow(shared: &Shared) -> Result<()> {

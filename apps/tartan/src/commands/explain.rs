@@ -5,7 +5,8 @@ use std::process::ExitCode;
 use anyhow::Result;
 use tartan_api::explain::{Explain, Explanation, Party, Verdict};
 use tartan_api::rpc::Request;
-use tartan_api::verb::{BgpRouteRow, NodeRow};
+use tartan_api::verb::{BgpRouteRow, ClusterEndpointRow, NodeRow};
+use tartan_flows::workload_name;
 use tartan_model::{Cidr, Family, ProtocolNumber};
 
 use crate::args::ExplainArgs;
@@ -41,14 +42,20 @@ pub(crate) fn run(shared: &Shared, args: ExplainArgs) -> Result<ExitCode> {
     }
     let (port, family) = (destination.port.unwrap_or_default(), family.map(Family::from));
     let destination = destination.party;
-    let asked = Explain { source, destination, port, protocol, family, source_port, icmp, http };
+    let mut asked = Explain { source, destination, port, protocol, family, source_port, icmp, http };
     let mut agent = match shared.cluster.as_ref().filter(|_| shared.selects_many()) {
         Some(cluster) => Agent::Pod(cluster.agent_pod(node_of(cluster, &asked.source).as_deref())?),
         None if shared.selects_many() => Fleet::new(shared, TIMEOUT)?.first()?.1,
         None => agent(shared)?,
     };
-    let mut explanation =
-        agent.explain(&asked).map_err(|error| with_suggestion(error, &suggestion(&agent, &asked)))?;
+    let mut explained = agent.explain(&asked);
+    if explained.is_err() && replace_workloads(&agent, &mut asked) {
+        if let Some(cluster) = shared.cluster.as_ref().filter(|_| shared.selects_many()) {
+            agent = Agent::Pod(cluster.agent_pod(node_of(cluster, &asked.source).as_deref())?);
+        }
+        explained = agent.explain(&asked);
+    }
+    let mut explanation = explained.map_err(|error| with_suggestion(error, &suggestion(&agent, &asked)))?;
     let client_node = explanation.client_node.clone();
     let of_client = || client_node.as_ref().map_or(Ok(None), |node| agent_of_node(shared, node));
     if probe {
@@ -68,6 +75,27 @@ pub(crate) fn run(shared: &Shared, args: ExplainArgs) -> Result<ExitCode> {
         table::explanation(&asked, &explanation, unused_route(&agent, &asked, &explanation).as_ref())
     })?;
     Ok(if explanation.works() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Replaces each end that names a workload by one of its pods. Returns true if there was such an end.
+fn replace_workloads(agent: &Agent, asked: &mut Explain) -> bool {
+    let (all, mut has_replaced, mut client) = (agent.all_endpoints().unwrap_or_default(), false, None);
+    for end in [&mut asked.source, &mut asked.destination] {
+        let Party::Pod(name) = end else { continue };
+        let is_member = |row: &&ClusterEndpointRow| {
+            row.pod.namespace == name.namespace
+                && workload_name(row.pod.name.as_str(), &row.labels) == name.name.as_str()
+        };
+        // A pod always reaches itself, so another one is preferred as the server.
+        let member =
+            all.iter().filter(is_member).min_by_key(|row| (Some(&row.pod) == client.as_ref(), &row.pod));
+        if let Some(row) = member.filter(|_| all.iter().all(|row| row.pod != *name)) {
+            say(format_args!("note: {name} is a workload; using its pod {}", row.pod));
+            (*name, has_replaced) = (row.pod.clone(), true);
+        }
+        client = Some(name.clone());
+    }
+    has_replaced
 }
 
 /// The closest route to a server outside that BGP peers announce, if the node uses none of them.

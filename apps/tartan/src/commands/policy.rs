@@ -4,10 +4,11 @@ mod documents;
 mod expected;
 mod graph;
 mod mesh_settings;
+pub(crate) mod promote;
 pub(crate) mod suggest;
 pub(crate) mod unused;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
 use tartan_api::explain::{Explain, RuleName, Verdict};
@@ -20,24 +21,21 @@ use tartan_policy::analysis::{
 };
 use tartan_policy::form::PolicyId;
 
-use crate::args::{Offline, PlanArgs};
+use crate::args::Offline;
 use crate::client::agent::Agent;
 use crate::input::files::{self, BadInput};
-use crate::input::manifest::{Manifest, Reading};
+use crate::input::manifest::Manifest;
 use crate::output::say;
 
 pub(crate) use expected::Difference;
 pub(crate) use graph::{Graph, Matrix, dot};
 
-/// Returns what objects would change, or what differs between two sets of them.
+/// Returns the verdicts that differ between two sets of objects.
 ///
 /// # Errors
-/// When the files are wrong, or the agent does not answer.
-pub(crate) fn plan(agent: impl FnOnce() -> Result<Agent>, args: &PlanArgs) -> Result<Plan> {
-    let (Some(from), Some(to)) = (&args.from, &args.to) else {
-        return plan_of(&agent()?, files::read(&args.files, &Reading::default())?);
-    };
-    let (before, after) = (site(std::slice::from_ref(from))?, site(std::slice::from_ref(to))?);
+/// Fails if a file is not valid.
+pub(crate) fn compare(from: &Path, to: &Path) -> Result<Plan> {
+    let (before, after) = (site(&[from.into()])?, site(&[to.into()])?);
     let (found, words) =
         before.survey(|was| after.survey(|will_be| (differences(was, will_be), words_of(&[was, will_be]))));
     let called = |policy: &PolicyId, rule| after.rule_name(policy, rule);
@@ -84,7 +82,7 @@ fn warn_if_incomplete(left_out: u64) {
 /// Returns rules that do not do what they seem to, and settings of a service mesh in files that leave a gap.
 ///
 /// # Errors
-/// As [`plan`].
+/// Fails if a file is not valid, or if the agent does not answer.
 pub(crate) fn lint(agent: impl FnOnce() -> Result<Agent>, objects: &Offline) -> Result<Vec<LintRow>> {
     if objects.files.is_empty() {
         return agent()?.ask(&Request::Lint);
@@ -122,7 +120,7 @@ pub(crate) fn lint(agent: impl FnOnce() -> Result<Agent>, objects: &Offline) -> 
 /// Returns the connections that policies allow. With a focus, returns only those of its pods.
 ///
 /// # Errors
-/// As [`plan`], and when the focus has no allowed connection or does not exist.
+/// Fails if a file is not valid, if the agent does not answer, or if the focus has no allowed connection or does not exist.
 pub(crate) fn edges(
     agent: impl FnOnce() -> Result<Agent>,
     objects: &Offline,
@@ -156,7 +154,7 @@ pub(crate) fn edges(
 /// Returns what is not as files say, up to the first file with a difference.
 ///
 /// # Errors
-/// As [`plan`], and when an end is not known.
+/// Fails if a file is not valid, if the agent does not answer, or if an end is not known.
 pub(crate) fn test(
     agent: impl FnOnce() -> Result<Agent>,
     expected: &[PathBuf],

@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use tartan_objects::secret;
 
 /// Keys of the agent's configuration whose values are shown. Of every other only its name is.
-const SHOWN: [&str; 18] = [
+const SHOWN: [&str; 20] = [
     "node_name",
     "store",
     "peers",
@@ -19,6 +19,8 @@ const SHOWN: [&str; 18] = [
     "run_dir",
     "log",
     "metrics_listen",
+    "flow_metrics",
+    "flow_file",
     "probes",
     "cipher",
     "sleeve_port",

@@ -159,6 +159,8 @@ pub(crate) fn text(path: &Path) -> Result<(String, String), String> {
         return Err(format!("{name}: the input is larger than {} MiB", MAX_FILE >> 20));
     }
     match decode(bytes) {
+        // A lone carriage return also ends a line (YAML 1.2.2, section 5.4).
+        Ok(text) if !text.contains('\n') => Ok((name, text.replace('\r', "\n"))),
         Ok(text) => Ok((name, text)),
         Err(line) => Err(format!("{name}:{line}: invalid UTF-8")),
     }

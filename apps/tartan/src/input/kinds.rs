@@ -1,6 +1,6 @@
 //! Kinds that Tartan does not read, but must not skip in silence: misspelled ones, and policies of other products.
 
-use tartan_objects::object::ObjectKind;
+use tartan_objects::object::{ObjectKind, PolicyObjectKind};
 
 const USE_POLICY: &str =
     "write it as a NetworkPolicy (networking.k8s.io/v1), or as a GlobalNetworkPolicy (projectcalico.org/v3)";
@@ -42,6 +42,15 @@ pub(crate) fn misspelling_of(api_version: Option<&str>, kind: &str) -> Option<Ob
         return None;
     }
     let written = kind.to_ascii_lowercase();
+    // These come from adding or removing the word `Staged` by hand.
+    match (written.as_str(), api_version.map(group)) {
+        ("stagednetworkpolicy" | "stagedkubernetesnetworkpolicy", Some("networking.k8s.io")) => {
+            return Some(ObjectKind::Policy(PolicyObjectKind::StagedKubernetesNetworkPolicy));
+        }
+        ("kubernetesnetworkpolicy", _) => return Some(ObjectKind::NetworkPolicy),
+        _ => {}
+    }
+    let written = written.strip_suffix("list").unwrap_or(&written).to_owned();
     let distance = |known: &ObjectKind| {
         let name = known.to_string().to_ascii_lowercase();
         let own = group(known.api_version());
@@ -91,6 +100,9 @@ mod tests {
             ("networking.k8s.io/v1", "NetworkPolicies", "NetworkPolicy"),
             ("networking.k8.io/v1", "NetworkPolicy", "NetworkPolicy"),
             ("v1", "NetworkPolicy", "NetworkPolicy"),
+            ("networking.k8s.io/v1", "StagedNetworkPolicy", "StagedKubernetesNetworkPolicy"),
+            ("projectcalico.org/v3", "KubernetesNetworkPolicy", "NetworkPolicy"),
+            ("projectcalico.org/v3", "IPPOOLLIST", "IPPool"),
             ("network.k8s.io/v1", "NetPol", "NetworkPolicy"),
             ("projectcalco.org/v3", "HostEndpoint", "HostEndpoint"),
             ("networking.istio.io/v1", "AuthorizationPolicy", "AuthorizationPolicy"),

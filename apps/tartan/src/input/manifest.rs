@@ -87,6 +87,11 @@ struct HeadMetadata {
 /// With what is wrong, and where.
 pub(crate) fn read(file: &str, text: &str, how: &Reading) -> Result<Manifest, String> {
     let mut manifest = Manifest::default();
+    let is_json = text.trim_start().starts_with(['{', '[', '/']);
+    let is_comment = |line: &str| ["//", "/*"].iter().any(|start| line.trim_start().starts_with(start));
+    if let Some(index) = text.lines().position(is_comment).filter(|_| is_json) {
+        return Err(format!("{file}:{}: JSON has no comments; remove this line", index + 1));
+    }
     let documents = object::documents(text);
     if let Some(Document { offset, .. }) = documents.iter().find(|it| !how.aliases.admits(it.text)) {
         return Err(format!("{file}:{}: {}", offset + 1, AliasBudget::EXCEEDED));
@@ -152,6 +157,7 @@ impl Manifest {
             return items.try_for_each(|item| self.add(file, &item, how, depth + 1));
         }
         if how.surveys {
+            head.check_spelling(file, first)?;
             let written: Value =
                 object::from_yaml(&part.text).map_err(|error| located(file, part, &error))?;
             let is_ours = head.kind.is_some() && !head.is_of_others();
@@ -188,14 +194,7 @@ impl Manifest {
             self.objects.push(Object::Node(node).from_source(Some(Source::new(file, first))));
             return Ok(());
         }
-        if let Some(meant) = head.is_of_others().then(|| kinds::misspelling_of(version, kind)).flatten() {
-            return Err(format!(
-                "{file}:{first}: there is no kind {} in {}; did you mean {meant} of {}?",
-                short(kind),
-                short(version.unwrap_or("any API version")),
-                meant.api_version()
-            ));
-        }
+        head.check_spelling(file, first)?;
         if !how.strict && head.is_of_others() {
             if let Some(advice) = kinds::replacement(version, kind) {
                 self.warnings.push(format!("{file}:{first}: {} is not enforced: {advice}", head.full_kind()));
@@ -271,6 +270,20 @@ impl Head {
             Some(version) if !kind.is_empty() && own.kind.is_none() => item.of_kind(version, kind),
             _ => item,
         }
+    }
+
+    /// Fails if the kind is unknown, and probably a misspelling of a known one.
+    fn check_spelling(&self, file: &str, line: u64) -> Result<(), String> {
+        let (version, kind) = (self.api_version.as_deref(), self.kind.as_deref().unwrap_or_default());
+        let Some(meant) = self.is_of_others().then(|| kinds::misspelling_of(version, kind)).flatten() else {
+            return Ok(());
+        };
+        Err(format!(
+            "{file}:{line}: there is no kind {} in {}; did you mean {meant} of {}?",
+            short(kind),
+            short(version.unwrap_or("any API version")),
+            meant.api_version()
+        ))
     }
 
     /// Whether the object is for another program: its kind, or the group that defines the kind, is not one of Tartan's.

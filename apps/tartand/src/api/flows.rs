@@ -5,27 +5,25 @@ use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tartan_api::flows::{Coverage, FlowQuery, FlowReport};
-use tartan_api::rpc::{Failure, FailureCode};
-use tartan_dataplane::TrackedConnection;
+use tartan_api::flows::{Coverage, FlowQuery, FlowReport, Outcome};
+use tartan_api::rpc::Failure;
+use tartan_decide::{World, query};
 use tartan_flows::{Lost, Snapshot};
 use tartan_model::Attachment;
 use tartan_objects::network::Network;
 
 use crate::event::Inbox;
-use crate::flows::Source;
 use crate::kernel::Needs;
 use crate::query::View;
-use crate::reply::{error_chain, failure};
 use crate::state::{time_of_millis, unix_micros};
 
-/// Maximum number of open conntrack entries that a query examines. The same limit applies to closed entries.
-const MAX_TRACKED: usize = 32_768;
+/// Maximum number of failing sums for which a report looks for a cause.
+const MAX_DIAGNOSED: usize = 256;
 /// Time limit for each of two steps of a query: waiting for unread conntrack events, and describing the connections
 /// whose start event was missed.
 const CATCH_UP_TIME: Duration = Duration::from_secs(1);
 /// The kernel collects logged packets for 50 ms before it reports them.
-const DENIAL_DELAY: Duration = Duration::from_millis(70);
+pub(super) const DENIAL_DELAY: Duration = Duration::from_millis(70);
 
 /// Answers flow log queries one at a time, which limits memory use.
 pub(super) struct FlowQueries {
@@ -52,7 +50,7 @@ impl FlowQueries {
         let (source, denied) = self.ask(Needs::DENIALS, |view| {
             Ok((view.flows.recorder()?.source(), view.kernel.denied_by_policies().to_vec()))
         })?;
-        let (tracked, skipped) = read_tracked(&source, &query)?;
+        let (tracked, skipped) = source.read(&query)?;
         thread::sleep(DENIAL_DELAY.saturating_sub(start.elapsed()));
         // Reading the table makes conntrack destroy expired entries. Wait until the resulting events are processed.
         let deadline = Instant::now() + CATCH_UP_TIME;
@@ -65,7 +63,8 @@ impl FlowQueries {
             Ok((recorder.snapshot(query, tracked), context))
         })?;
         self.describe_missed(&mut snapshot)?;
-        let report = snapshot.report();
+        let mut report = snapshot.report();
+        self.add_causes(&mut report)?;
         let Coverage { lost_events, lost_denials, gaps, .. } = context.coverage;
         let coverage = Coverage {
             lost_events,
@@ -74,8 +73,36 @@ impl FlowQueries {
             skipped: report.coverage.skipped + skipped,
             ..report.coverage
         };
-        let FlowReport { nodes, pools, logged, .. } = context;
-        Ok(encode(&FlowReport { nodes, pools, logged, coverage, ..report }))
+        let FlowReport { nodes, pools, logged, published, has_staged_policies, .. } = context;
+        Ok(encode(&FlowReport { nodes, pools, logged, published, has_staged_policies, coverage, ..report }))
+    }
+
+    /// Returns a copy of the cluster's state, or `None` if the event loop does not answer.
+    pub(super) fn world(&self) -> Option<Box<World>> {
+        self.ask(Needs::NOTHING, |view| Ok(Box::new(view.state.world().clone()))).ok()
+    }
+
+    /// Explains the latest unanswered connections whose server is on a node that does not answer probes.
+    fn add_causes(&self, report: &mut FlowReport) -> Result<(), Failure> {
+        let mut sums: Vec<_> =
+            report.sums.iter_mut().filter(|sum| sum.outcome == Some(Outcome::Unanswered)).collect();
+        sums.sort_by_key(|sum| std::cmp::Reverse(sum.last_start));
+        let servers: Vec<_> = sums.iter().take(MAX_DIAGNOSED).map(|sum| sum.latest.server.ip()).collect();
+        if servers.is_empty() {
+            return Ok(());
+        }
+        let causes: Vec<Option<String>> = self.ask(Needs::NOTHING, move |view| {
+            let world = view.state.world();
+            let cause = |server| {
+                let (node, name) = query::node_and_name_at(world, server)?;
+                view.prober
+                    .is_silent(&node)
+                    .then(|| format!("node {} cannot reach node {name}", world.local.name()))
+            };
+            Ok(servers.into_iter().map(cause).collect())
+        })?;
+        sums.into_iter().zip(causes).for_each(|(sum, cause)| sum.cause = cause);
+        Ok(())
     }
 
     fn describe_missed(&self, snapshot: &mut Snapshot) -> Result<(), Failure> {
@@ -97,25 +124,6 @@ impl FlowQueries {
     ) -> Result<T, Failure> {
         self.inbox.ask(needs, self.timeout, answer)?
     }
-}
-
-/// Returns the conntrack entries of logged connections in the queried period, and the number of entries that were
-/// skipped because of [`MAX_TRACKED`].
-fn read_tracked(source: &Source, query: &FlowQuery) -> Result<(Vec<TrackedConnection>, u64), Failure> {
-    let (mut tracked, mut open, mut closed, mut skipped) = (Vec::new(), 0, 0, 0);
-    let since_ms = query.start(unix_micros() / 1000);
-    let is_wanted = |connection: &TrackedConnection| {
-        if connection.end_us.is_some_and(|end| end / 1000 < since_ms) || !source.is_logged(connection) {
-            return false;
-        }
-        let count = if connection.end_us.is_some() { &mut closed } else { &mut open };
-        *count += 1;
-        skipped += u64::from(*count > MAX_TRACKED);
-        *count <= MAX_TRACKED
-    };
-    let read = source.table.read(unix_micros(), is_wanted, |connection| tracked.push(connection));
-    read.map_err(|error| failure(FailureCode::Kernel, error_chain(&error)))?;
-    Ok((tracked, skipped))
 }
 
 /// Returns the parts of a report that do not come from the log: nodes, pools, and gaps in coverage.
@@ -147,6 +155,8 @@ fn context(view: &View<'_>, lost: Lost, since_ms: u64) -> FlowReport {
         nodes: world.peers.iter().map(|node| node.name.to_string()).collect(),
         pools: world.networks.iter().flat_map(Network::ranges).collect(),
         logged,
+        published: query::published_ports(world),
+        has_staged_policies: query::has_staged_policies(world),
         coverage: Coverage {
             lost_events: lost.events,
             lost_denials: lost.denials,

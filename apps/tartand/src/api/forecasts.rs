@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use std::collections::BTreeSet;
 
-use tartan_api::flows::{ConnectionKey, Evaluation};
+use tartan_api::flows::{ConnectionKey, Evaluation, EvaluationQuery};
 use tartan_api::rpc::Failure;
 use tartan_api::verb::{ConditionRow, EndingConnection, GraphEdge, GraphFocus, LintRow, Plan};
 use tartan_dataplane::Connection;
@@ -72,14 +72,29 @@ impl SocketApi {
         self.ask_world_with(objects, |world| query::evaluate_connections(world, connections))
     }
 
-    fn ask_world_with<T>(&self, objects: Vec<Object>, ask: impl FnOnce(&World) -> T) -> Result<T, Failure> {
+    /// Returns `None` if the query asks for staged policies, and none has an effect.
+    pub(super) fn evaluate_observed(&self, asked: EvaluationQuery) -> Result<Option<Evaluation>, Failure> {
+        let EvaluationQuery { objects, staged, stand_ins, connections } = asked;
+        self.ask_world_with(objects, |world| {
+            if staged {
+                *world = query::with_staged(world)?;
+            }
+            Some(query::evaluate_with_stand_ins(world, &stand_ins, &connections))
+        })
+    }
+
+    fn ask_world_with<T>(
+        &self,
+        objects: Vec<Object>,
+        ask: impl FnOnce(&mut World) -> T,
+    ) -> Result<T, Failure> {
         let mut world = self.answer(Needs::NOTHING, |view| Ok(Box::new(view.state.world().clone())))?;
         // Skip invalid objects. `tartan apply` reports them.
         for update in objects.into_iter().filter_map(|object| Update::from_object(object).ok()) {
             let _ = world.apply(update);
         }
         world.finish_batch();
-        let answer = ask(&world);
+        let answer = ask(&mut world);
         drop(world);
         trim_heap();
         Ok(answer)

@@ -1,6 +1,7 @@
 //! The agent's external interfaces: a unix socket for the command line and the CNI plugin, and HTTP for monitoring.
 
 mod confirmation;
+mod flow_keeper;
 mod flows;
 mod forecasts;
 mod http;
@@ -31,6 +32,7 @@ pub use http::HttpApi;
 pub use observer::show_health;
 
 use crate::api::confirmation::AbsentNodes;
+use crate::api::flow_keeper::FlowKeeper;
 use crate::api::flows::FlowQueries;
 use crate::api::test_packet::TestPacket;
 use crate::cluster::{
@@ -39,6 +41,7 @@ use crate::cluster::{
 use crate::config::Config;
 use crate::containers::Containers;
 use crate::event::{Event, Inbox};
+use crate::flows::Archive;
 use crate::health;
 use crate::kernel::Needs;
 use crate::metrics::Metrics;
@@ -60,7 +63,7 @@ pub struct SocketApi {
     cluster: Arc<dyn ClusterBackend>,
     metrics: Arc<Metrics>,
     containers: Option<Arc<Containers>>,
-    flows: FlowQueries,
+    flows: Arc<FlowQueries>,
 }
 
 impl Handler for SocketApi {
@@ -73,7 +76,7 @@ impl SocketApi {
     /// Creates a handler that sends its requests to the event loop through `inbox`.
     pub fn new(inbox: Inbox, cluster: Arc<dyn ClusterBackend>, metrics: Arc<Metrics>) -> SocketApi {
         SocketApi {
-            flows: FlowQueries::new(inbox.clone(), REQUEST_TIMEOUT),
+            flows: Arc::new(FlowQueries::new(inbox.clone(), REQUEST_TIMEOUT)),
             inbox,
             cluster,
             metrics,
@@ -86,11 +89,17 @@ impl SocketApi {
         SocketApi { containers, ..self }
     }
 
+    /// Starts the thread that fills the archive. Its queries take turns with those of users.
+    pub(crate) fn keep_flows(&self, archive: Arc<Archive>) -> anyhow::Result<FlowKeeper> {
+        FlowKeeper::start(self.flows.clone(), archive)
+    }
+
     fn serve(&self, request: Request, netns: Option<OwnedFd>, client: Client) -> Result<Answer, Failure> {
         match &request {
             Request::Plan { objects } if objects.is_empty() => {}
             Request::AllEndpoints
             | Request::Evaluate { .. }
+            | Request::EvaluateObserved(_)
             | Request::Plan { .. }
             | Request::Outages { .. }
             | Request::Unmatched { .. }
@@ -120,6 +129,7 @@ impl SocketApi {
             Request::Denied => self.ask(Needs::DENIALS.and(Needs::READINESS), |view| view.denied()),
             Request::Flows(query) => self.flows.answer(query, ok).inspect(|_| tartan_kernel::trim_heap()),
             Request::Evaluate { objects, connections } => Ok(ok(&self.evaluate(objects, &connections)?)),
+            Request::EvaluateObserved(query) => Ok(ok(&self.evaluate_observed(query)?)),
             Request::Explain(asked) => Ok(ok(&self.explain(asked)?)),
             Request::ExplainWithProbe(asked) => Ok(ok(&self.explain_with_probe(&asked)?)),
             Request::Ipam => self.ask(Needs::NOTHING, |view| Ok(view.ipam())),
@@ -314,8 +324,14 @@ impl SocketApi {
         let explained = self.explain(asked.clone())?;
         let (packet, client) = (TestPacket::new(asked, &explained)?, explained.from);
         let place = self.answer(Needs::NOTHING, move |view| view.namespace_of(client))?;
+        let announce = |protocol, ends| {
+            let expect =
+                move |view: &View<'_>| view.flows.recorder().map(|it| it.expect_probe(protocol, ends));
+            // This fails if the flow log is inactive.
+            self.answer(Needs::NOTHING, expect).ok();
+        };
         let mut explained =
-            Explanation { probe: Some(packet.send(place.as_ref(), &explained)?), ..explained };
+            Explanation { probe: Some(packet.send(place.as_ref(), &explained, &announce)?), ..explained };
         if explained.verdict == Verdict::Allow && explained.problem.is_none() && !explained.works() {
             let (members, ends) = (self.cluster.members(), [explained.from, explained.to]);
             let suspect = move |view: &View<'_>| {

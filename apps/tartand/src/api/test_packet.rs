@@ -9,7 +9,7 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::socket::{
     AddressFamily, ControlMessageOwned, MsgFlags, SockFlag, SockType, SockaddrStorage, bind, connect,
-    getsockopt, recvmsg, send, setsockopt, socket, sockopt,
+    getsockname, getsockopt, recvmsg, send, setsockopt, socket, sockopt,
 };
 use tartan_api::explain::{Explain, Explanation, Party, ProbeOutcome, ProbeResult, Verdict};
 use tartan_api::rpc::{Failure, FailureCode};
@@ -22,6 +22,9 @@ use crate::reply::failure;
 
 /// How long to wait for an answer, in milliseconds. TCP repeats its first packet after one second (RFC 6298).
 const TIMEOUT_MS: u16 = 2500;
+
+/// Receives the protocol and the addresses of a connection just before its first packet is sent.
+type Announce<'a> = &'a (dyn Fn(u8, [SocketAddr; 2]) + Sync);
 
 pub(super) struct TestPacket {
     kind: Kind,
@@ -65,11 +68,12 @@ impl TestPacket {
         &self,
         place: Option<&NetnsPlace>,
         explained: &Explanation,
+        announce: Announce<'_>,
     ) -> Result<ProbeResult, Failure> {
         let failed = |error: String| {
             failure(FailureCode::Kernel, format!("cannot send from {}: {error}", self.from.ip()))
         };
-        let exchange = || if self.kind == Kind::Echo { self.ping() } else { self.connect() };
+        let exchange = || if self.kind == Kind::Echo { self.ping(announce) } else { self.connect(announce) };
         let outcome = match place {
             Some(place) => {
                 open(place).and_then(|pod| netns::run_in(pod.as_fd(), exchange).map_err(io::Error::other)?)
@@ -79,7 +83,7 @@ impl TestPacket {
         Ok(result(outcome.map_err(|error| failed(error.to_string()))?, explained))
     }
 
-    fn connect(&self) -> io::Result<ProbeOutcome> {
+    fn connect(&self, announce: Announce<'_>) -> io::Result<ProbeOutcome> {
         let family = if self.to.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
         let kind = if self.kind == Kind::Tcp { SockType::Stream } else { SockType::Datagram };
         let socket = socket(family, kind, SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK, None)?;
@@ -93,6 +97,10 @@ impl TestPacket {
         }
         let fd = socket.as_raw_fd();
         bind(fd, &SockaddrStorage::from(self.from))?;
+        let bound = getsockname::<SockaddrStorage>(fd)?;
+        let port = bound.as_sockaddr_in().map(|it| it.port()).or(bound.as_sockaddr_in6().map(|it| it.port()));
+        let from = SocketAddr::new(self.from.ip(), port.unwrap_or(0));
+        announce(if self.kind == Kind::Tcp { 6 } else { 17 }, [from, self.to]);
         let sent = connect(fd, &SockaddrStorage::from(self.to)).and_then(|()| {
             if self.kind == Kind::Udp { send(fd, &[], MsgFlags::empty()).map(drop) } else { Ok(()) }
         });
@@ -119,10 +127,12 @@ impl TestPacket {
         })
     }
 
-    fn ping(&self) -> io::Result<ProbeOutcome> {
+    fn ping(&self, announce: Announce<'_>) -> io::Result<ProbeOutcome> {
         let (nonce, (local, remote)) = (random_u64(), (self.from.ip(), self.to.ip()));
         let id = u16::try_from(nonce & 0xffff).unwrap_or(0);
         let sockets = EchoSockets::open(id).map_err(io::Error::other)?;
+        let (protocol, echo_request) = if remote.is_ipv4() { (1, 8) } else { (58, 128) };
+        announce(protocol, [SocketAddr::new(local, id), SocketAddr::new(remote, echo_request << 8)]);
         let probe = Probe {
             vxlan: None,
             local,

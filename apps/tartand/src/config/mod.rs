@@ -113,6 +113,14 @@ struct Flags {
     /// none]
     #[arg(long, env = "TARTAN_METRICS_LISTEN", value_name = "PLACE")]
     metrics_listen: Option<Listen>,
+    /// Whether `/metrics` has counters of connections and bytes for up to 500 pairs of workloads
+    /// (docs/guides/flow-log.md#metrics) [default: `false`]
+    #[arg(long, env = "TARTAN_FLOW_METRICS", value_name = "BOOL", action = clap::ArgAction::Set)]
+    flow_metrics: Option<bool>,
+    /// A file to which the agent appends one line of JSON for each connection. It is rotated at 64 MiB
+    /// (docs/guides/flow-log.md#collect-records) [default: none]
+    #[arg(long, env = "TARTAN_FLOW_FILE", value_name = "FILE")]
+    flow_file: Option<PathBuf>,
     /// Whether the agent probes the paths to other nodes, by ICMP echo (docs/operations/health.md#probes) [default: `true`]
     #[arg(long, env = "TARTAN_PROBES", value_name = "BOOL", action = clap::ArgAction::Set)]
     probes: Option<bool>,
@@ -170,6 +178,8 @@ struct File {
     sysctl_dir: Option<PathBuf>,
     log: Option<String>,
     metrics_listen: Option<MetricsListen>,
+    flow_metrics: Option<bool>,
+    flow_file: Option<PathBuf>,
     probes: Option<bool>,
     password_file: Option<PathBuf>,
     cipher: Option<Cipher>,
@@ -227,6 +237,10 @@ pub struct Config {
     pub log: String,
     /// The address on which metrics are served, or `None` if they are disabled.
     pub metrics_listen: Option<Listen>,
+    /// True if the metrics count traffic by workload pair.
+    pub flow_metrics: bool,
+    /// The file to which connection records are appended.
+    pub flow_file: Option<PathBuf>,
     /// True if the agent probes the paths to other nodes.
     pub probes: bool,
     /// The file with the password for encrypting traffic between nodes.
@@ -362,6 +376,8 @@ impl Config {
             sysctl_dir: flags.sysctl_dir.or(file.sysctl_dir).unwrap_or_else(|| sysctl::FOLDER.into()),
             log,
             metrics_listen: flags.metrics_listen.or(file.metrics_listen.map(|listen| listen.0)),
+            flow_metrics: flags.flow_metrics.or(file.flow_metrics).unwrap_or(false),
+            flow_file: flags.flow_file.or(file.flow_file),
             probes: flags.probes.or(file.probes).unwrap_or(true),
             password_file: flags
                 .password_file

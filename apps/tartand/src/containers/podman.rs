@@ -25,6 +25,8 @@ use crate::reply::error_chain;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before a failed request to podman is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which the state of a container's health check is read.
+const HEALTH_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum time to wait for the event loop, which starts some time after these threads.
 const LOOP_TIMEOUT: Duration = Duration::from_secs(25);
 
@@ -103,18 +105,50 @@ impl Podman {
     /// Records a container's name servers, and returns its labels. Returns no labels if podman has no socket or does
     /// not know the container, for example because it uses another storage directory.
     fn inspect(&self, key: &AttachmentKey) -> Result<BTreeMap<String, String>, EngineError> {
-        let Some(socket) = &self.socket else { return Ok(BTreeMap::new()) };
-        let path = format!("/v4.0.0/libpod/containers/{}/json", key.container);
-        let container = match Engine::new(socket).get(&path, REQUEST_TIMEOUT) {
-            Err(EngineError::Absent { .. } | EngineError::Refused { status: 404, .. }) => Value::Null,
-            container => container?,
-        };
+        let container = self.get(key)?;
+        if container.pointer("/Config/Healthcheck/Test/0").is_some_and(|test| test != "NONE") {
+            let (podman, key) = (self.clone(), key.clone());
+            start(move || podman.follow_health(&key));
+        }
         let servers = container.pointer("/HostConfig/Dns").and_then(Value::as_array).into_iter().flatten();
         let servers = servers.filter_map(|server| server.as_str()?.parse().ok());
         self.resolvers.set_container(key.container.clone(), servers.collect());
         let labels = container.pointer("/Config/Labels").and_then(Value::as_object).into_iter().flatten();
         let text = |(key, value): (&String, &Value)| Some((key.clone(), value.as_str()?.to_owned()));
         Ok(valid_labels(labels.filter_map(text).collect()))
+    }
+
+    fn get(&self, key: &AttachmentKey) -> Result<Value, EngineError> {
+        let Some(socket) = &self.socket else { return Ok(Value::Null) };
+        let path = format!("/v4.0.0/libpod/containers/{}/json", key.container);
+        match Engine::new(socket).get(&path, REQUEST_TIMEOUT) {
+            Err(EngineError::Absent { .. } | EngineError::Refused { status: 404, .. }) => Ok(Value::Null),
+            container => container,
+        }
+    }
+
+    /// Reports changes of a container's health, for as long as it has this interface. Polling only such containers lets podman's
+    /// service stop when there are none.
+    fn follow_health(&self, key: &AttachmentKey) {
+        let mut added_ms = None;
+        loop {
+            let wanted = key.clone();
+            let known = self.ask(move |view| {
+                let endpoint = &view.state.world().workloads.endpoint(&wanted)?.endpoint;
+                Some((endpoint.since_ms, endpoint.container.as_ref()?.is_unhealthy))
+            });
+            // A restarted container has the same key, and a thread of its own.
+            let known = known.flatten().filter(|(since_ms, _)| added_ms.get_or_insert(*since_ms) == since_ms);
+            let Some((_, was_unhealthy)) = known else { return };
+            let container = self.get(key).unwrap_or_default();
+            let status = container.pointer("/State/Health/Status").and_then(Value::as_str);
+            let is_unhealthy =
+                status.map_or(was_unhealthy, |status| ["unhealthy", "starting"].contains(&status));
+            if is_unhealthy != was_unhealthy {
+                self.inbox.put(Event::Pod(PodRequest::Health { key: key.clone(), is_unhealthy }));
+            }
+            thread::sleep(HEALTH_INTERVAL);
+        }
     }
 
     /// Queries the event loop, and retries after a timeout. Returns `None` if the agent is stopping.

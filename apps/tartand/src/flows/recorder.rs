@@ -2,14 +2,15 @@
 //! delay the start of a pod.
 
 use std::cell::RefCell;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tartan_api::flows::{ConnectionKey, FlowQuery};
+use tartan_api::flows::{ConnectionKey, FlowQuery, FlowReport};
+use tartan_api::rpc::{Failure, FailureCode};
 use tartan_dataplane::policy::{Direction, Epoch};
-use tartan_dataplane::{Denial, TrackedConnection};
+use tartan_dataplane::{ConnectionOrigin, Denial, TrackedConnection};
 use tartan_decide::{World, query};
 use tartan_flows::{Described, FlowStore, Losses, Lost, Snapshot, key_of};
 use tartan_kernel::{ConnectionEvents, ConnectionTable, FlowLogError};
@@ -18,6 +19,7 @@ use tracing::warn;
 
 use crate::kernel::NodeKernel;
 use crate::poll::PollSet;
+use crate::reply::{error_chain, failure};
 use crate::state::unix_micros;
 
 /// Interval at which events are read under load. Waking the agent for each event would slow down every connection.
@@ -30,17 +32,40 @@ const MIN_DESCRIBED_PER_STEP: usize = 16;
 const MAX_STARTED_PER_STEP: usize = 8_192;
 /// Minimum time between two searches for the counters of connections whose events were lost.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum number of open conntrack entries that a query examines. The same limit applies to closed entries.
+const MAX_TRACKED: usize = 32_768;
+/// Time limit for each step of the last report, which delays the agent's stop.
+const LAST_REPORT_TIME: Duration = Duration::from_millis(300);
 
 /// The data that another thread needs to list the logged connections that are still in the conntrack table.
 #[derive(Clone)]
 pub(crate) struct Source {
-    pub(crate) table: ConnectionTable,
+    table: ConnectionTable,
     /// The addresses of the pods whose connections are logged.
     ranges: Vec<Cidr>,
 }
 
 impl Source {
-    pub(crate) fn is_logged(&self, connection: &TrackedConnection) -> bool {
+    /// Returns the conntrack entries of logged connections in the queried period, and the number of entries that were
+    /// skipped because of [`MAX_TRACKED`].
+    pub(crate) fn read(&self, query: &FlowQuery) -> Result<(Vec<TrackedConnection>, u64), Failure> {
+        let (mut tracked, mut open, mut closed, mut skipped) = (Vec::new(), 0, 0, 0);
+        let since_ms = query.start(unix_micros() / 1000);
+        let is_wanted = |connection: &TrackedConnection| {
+            if connection.end_us.is_some_and(|end| end / 1000 < since_ms) || !self.is_logged(connection) {
+                return false;
+            }
+            let count = if connection.end_us.is_some() { &mut closed } else { &mut open };
+            *count += 1;
+            skipped += u64::from(*count > MAX_TRACKED);
+            *count <= MAX_TRACKED
+        };
+        let read = self.table.read(unix_micros(), is_wanted, |connection| tracked.push(connection));
+        read.map_err(|error| failure(FailureCode::Kernel, error_chain(&error)))?;
+        Ok((tracked, skipped))
+    }
+
+    fn is_logged(&self, connection: &TrackedConnection) -> bool {
         let ConnectionKey { client, server, .. } = key_of(connection);
         has_logged_end(&self.ranges, [client, server.ip()])
     }
@@ -71,6 +96,7 @@ impl Recorder {
         kernel: &mut impl NodeKernel,
         world: &World,
         ranges: Vec<Cidr>,
+        saved: impl FnOnce() -> Option<FlowReport>,
         now: Instant,
     ) -> Result<Recorder, FlowLogError> {
         let mut events = kernel.connection_events()?;
@@ -80,10 +106,12 @@ impl Recorder {
             events.table.counted_since_us = now_us;
         }
         events.table.cached_bytes = kernel.cached_bytes();
+        let mut store = FlowStore::new(world.local.name().to_string(), now_us);
+        saved().iter().for_each(|saved| store.restore(saved));
         Ok(Recorder {
             events,
             ranges,
-            store: RefCell::new(FlowStore::new(world.local.name().to_string(), now_us)),
+            store: RefCell::new(store),
             drained_us: now_us,
             next_step: None,
             has_backlog: false,
@@ -128,6 +156,9 @@ impl Recorder {
                 return count > 0;
             };
             let (key, now_us) = (key_of(&connection), unix_micros());
+            if connection.origin == ConnectionOrigin::PickedUp {
+                store.set_origin(connection.protocol, connection.original, connection.origin, now_us);
+            }
             if has_logged_end(&self.ranges, [key.client, key.server.ip()])
                 && !store.begin(&key, now_us)
                 && (count < MIN_DESCRIBED_PER_STEP || Instant::now() < deadline)
@@ -177,6 +208,26 @@ impl Recorder {
         if has_new_losses && let Err(error) = thread::Builder::new().name("flow-cleanup".into()).spawn(free) {
             warn!("cannot clean up the flow log: {error}");
         }
+    }
+
+    /// Records that `tartan explain --probe` is about to open a connection.
+    pub(crate) fn expect_probe(&self, protocol: u8, ends: [SocketAddr; 2]) {
+        self.store.borrow_mut().set_origin(protocol, ends, ConnectionOrigin::Probe, unix_micros());
+    }
+
+    /// Answers a query in the event loop's thread, when the agent stops.
+    pub(super) fn last_report(&mut self, world: &World, query: FlowQuery) -> Result<FlowReport, Failure> {
+        let (tracked, _) = self.source().read(&query)?;
+        let deadline = Instant::now() + LAST_REPORT_TIME;
+        self.read_started(world);
+        while self.read_destroyed(world) && self.has_backlog && Instant::now() < deadline {}
+        let mut snapshot = self.snapshot(query, tracked);
+        let (mut keys, deadline) = (snapshot.undescribed(), Instant::now() + LAST_REPORT_TIME);
+        while !keys.is_empty() && Instant::now() < deadline {
+            let described = self.describe(world, &mut keys);
+            described.into_iter().for_each(|(key, described)| snapshot.add_description(key, described));
+        }
+        Ok(snapshot.report())
     }
 
     pub(crate) fn source(&self) -> Source {

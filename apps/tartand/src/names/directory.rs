@@ -1,12 +1,13 @@
 //! Answers the DNS server's lookups. Each lookup queries the event loop, so that answers are never stale.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use tartan_api::container::NAME_SERVERS;
 use tartan_decide::{AddressOwner, query};
-use tartan_dns::{Client, Directory, NotNow, Owner};
+use tartan_dns::{Client, Directory, Health, NotNow, Owner};
 use tartan_model::{NodeId, Runtime};
 
 use crate::cluster::{ClusterBackend, Members};
@@ -89,23 +90,30 @@ impl Directory for ContainerDirectory {
 
     /// Returns the addresses for a name, without containers on nodes that do not answer probes. If that leaves none,
     /// only nodes that the cluster considers dead are omitted, because a firewall may drop the probes to a working
-    /// node.
-    fn addresses(&self, name: &str, client: IpAddr) -> Result<Vec<IpAddr>, NotNow> {
+    /// node. Of the rest, healthy containers are preferred.
+    fn addresses(&self, name: &str, client: IpAddr, health: Health) -> Result<Vec<IpAddr>, NotNow> {
         let name = name.to_owned();
         let (silent, answering): (Vec<_>, Vec<_>) = self.ask(move |view| {
             let world = view.state.world();
-            let found = query::addresses_named(world, &name, Some(client));
+            let found = query::named_containers(world, &name, Some(client));
+            let found: Vec<_> =
+                found.into_iter().map(|it| (it.node, it.is_unhealthy, it.addresses)).collect();
             // Before the initial sync, a missing name does not mean that there is no such container.
             let is_known = !found.is_empty() || world.local.in_sync();
             is_known
-                .then(|| found.into_iter().partition(|(node, _)| view.prober.is_silent(node)))
+                .then(|| found.into_iter().partition(|(node, ..)| view.prober.is_silent(node)))
                 .ok_or(NotNow)
         })?;
-        let nodes = match answering.is_empty() {
-            true => silent.into_iter().filter(|(node, _)| !self.is_dead(node)).collect(),
+        let mut containers = match answering.is_empty() {
+            true => silent.into_iter().filter(|(node, ..)| !self.is_dead(node)).collect(),
             false => answering,
         };
-        Ok(nodes.into_iter().flat_map(|(_, addresses)| addresses).collect())
+        if health == Health::Preferred && containers.iter().any(|(_, is_unhealthy, _)| !is_unhealthy) {
+            containers.retain(|(_, is_unhealthy, _)| !is_unhealthy);
+        }
+        let addresses: BTreeSet<IpAddr> =
+            containers.into_iter().flat_map(|(.., addresses)| addresses).collect();
+        Ok(addresses.into_iter().collect())
     }
 
     fn owner(&self, address: IpAddr, client: IpAddr) -> Result<Owner, NotNow> {

@@ -122,6 +122,9 @@ impl Pods {
                 state.apply(Update::Described(key.clone(), about));
                 self.runtimes.note_moved(key);
             }
+            PodRequest::Health { key, is_unhealthy } => {
+                state.apply(Update::Unhealthy(key, is_unhealthy));
+            }
             PodRequest::Report(report) => self.runtimes.note(report),
             PodRequest::Check { check, netns, reply } => {
                 self.checks.push(QueuedCheck { check, netns, reply });

@@ -48,6 +48,11 @@ pub enum PodRequest {
         key: AttachmentKey,
         about: Description,
     },
+    /// Records the state of a container's health check.
+    Health {
+        key: AttachmentKey,
+        is_unhealthy: bool,
+    },
     /// Updates the status of Docker or podman.
     Report(RuntimeReport),
     /// Compares an interface with its desired state.

@@ -19,6 +19,7 @@ pub(crate) struct RuntimeInterface {
     pub(crate) pod: PodName,
     /// True if the runtime has not reported the container's labels yet.
     pub(crate) awaits_labels: bool,
+    pub(crate) is_unhealthy: bool,
     /// True until the agent knows the network namespace into which Docker has moved the interface.
     pub(crate) is_outside: bool,
     /// True if the container may only communicate within its network.
@@ -39,6 +40,7 @@ impl View<'_> {
                 key: endpoint.key.clone(),
                 pod: endpoint.pod.clone(),
                 awaits_labels: container.awaits_labels,
+                is_unhealthy: container.is_unhealthy,
                 is_outside: endpoint.is_outside(),
                 is_internal: endpoint.is_internal(),
                 default_routes: endpoint

@@ -3,8 +3,11 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use tartan_api::container::sanitize_name;
+use tartan_api::flows::Party;
 use tartan_model::{Attachment, AttachmentKey, Name, NodeId, PodName};
 use tartan_objects::core_v1::{NamedPort as ContainerPort, PodObject};
+use tartan_objects::endpoint::valid_labels;
 use tartan_objects::istio::has_proxy;
 use tartan_objects::label::Labels;
 use tartan_policy::form::{Endpoint, NamedPort};
@@ -20,6 +23,8 @@ pub(crate) enum EndpointId {
     Pod(NodeId, Arc<AttachmentKey>),
     /// A host endpoint, by name.
     Host(Name),
+    /// An assumed pod in a preview, by its address.
+    StandIn(IpAddr),
 }
 
 impl EndpointId {
@@ -59,6 +64,13 @@ pub(crate) fn remote_endpoint(
     // Only the pod's own node knows whether its agent answers the proxy, and that node has the final verdict.
     let has_proxy = network.service_mesh && has_proxy(&built.labels);
     Some(Endpoint { has_proxy, ..built })
+}
+
+/// Returns the compiler's endpoint for an assumed pod of a workload in the flow log.
+pub(crate) fn stand_in(address: IpAddr, party: &Party) -> Option<Endpoint> {
+    let name = sanitize_name(party.workload.as_deref()?).ok()?;
+    let pod = PodName { namespace: party.namespace.as_ref()?.parse().ok()?, name };
+    Some(build_endpoint(&pod, None, Arc::new(valid_labels(&party.labels)), [address].into(), false))
 }
 
 /// Returns the aliases of a pod, or `None` if the pod is neither on this node nor in a segment.

@@ -142,6 +142,11 @@ impl PolicyState {
         Some(PolicyState { rulebook: self.rulebook.staged()?, ..self.clone() })
     }
 
+    /// Adds an assumed pod. Only use this on a copy, because the kernel's rows are not updated.
+    pub(crate) fn add_stand_in(&mut self, address: IpAddr, endpoint: tartan_policy::form::Endpoint) {
+        let _changes = self.rulebook.set_endpoint(&EndpointId::StandIn(address), Some(endpoint));
+    }
+
     /// Stores or deletes a NetworkPolicy. It is compiled by [`PolicyState::finish_batch`], so that a burst of policies for
     /// the same pods causes one change in the kernel.
     pub(crate) fn set_network_policy(&mut self, name: &PolicyName, policy: Option<Arc<NetworkPolicy>>) {
@@ -349,7 +354,7 @@ impl PolicyState {
                 }
                 // A policy on one link can require explicit "no policy" rows for the other links.
                 EndpointId::Host(name) if self.hosts.is_local(name) => scopes.extend(self.hosts.scopes()),
-                EndpointId::Pod(..) | EndpointId::Host(_) => {}
+                EndpointId::Pod(..) | EndpointId::Host(_) | EndpointId::StandIn(_) => {}
             }
         }
         // A change to a remote pod needs a new epoch only if it changes a verdict.

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use tartan_api::explain::RuleName;
-use tartan_api::flows::{ConnectionKey, Decision, Description, DirectedRule, Evaluation, Party, PartyKind};
+use tartan_api::flows::{
+    ConnectionKey, Decision, Description, DirectedRule, Evaluation, Party, PartyKind, StandIn,
+};
 use tartan_dataplane::Denial;
 use tartan_model::{Cidr, Direction, NodeId, Path, Verdict};
 use tartan_objects::label::{Labels, texts};
@@ -15,6 +17,7 @@ use tartan_policy::form::{Kind, Policy};
 use thiserror::Error;
 
 use crate::addresses::PodAt;
+use crate::policy::endpoints;
 use crate::query::topology::{self, Topology};
 use crate::query::{denials, explain, policies};
 use crate::{Choice, Scope, World, addresses};
@@ -76,8 +79,51 @@ pub fn describe_denial(world: &World, denial: &Denial) -> Option<DeniedPacket> {
 
 /// Evaluates the policies for many connections, and lists the rules whose use the flow log shows.
 pub fn evaluate_connections(world: &World, connections: &[ConnectionKey]) -> Evaluation {
-    let topology = topology::snapshot(world);
-    let decisions = connections.iter().map(|key| evaluate(world, &topology, key)).collect();
+    evaluate_in(world, &topology::snapshot(world), connections)
+}
+
+/// Adds assumed pods to a copy of the World, and then evaluates as [`evaluate_connections`] does.
+pub fn evaluate_with_stand_ins(
+    world: &mut World,
+    stand_ins: &[StandIn],
+    connections: &[ConnectionKey],
+) -> Evaluation {
+    let mut topology = topology::snapshot(world);
+    for StandIn { address, party } in stand_ins {
+        let Some(network) = addresses::network_containing(world, *address) else { continue };
+        let is_its = |name: &str| party.node.as_deref() == Some(name);
+        let node = world.peers.with_local(&world.local).find(|node| is_its(node.name.as_str()));
+        let node = node.map_or(NodeId::from_bytes([0; 16]), |node| node.id);
+        topology.add_pod(*address, node, network.has_policy_to_node());
+        if let Some(endpoint) = network.policy.then(|| endpoints::stand_in(*address, party)).flatten() {
+            world.policy.add_stand_in(*address, endpoint);
+        }
+    }
+    evaluate_in(world, &topology, connections)
+}
+
+/// Returns the ports that this node's pods have published, each as a protocol and the pod's own address and port.
+pub fn published_ports(world: &World) -> Vec<(u8, SocketAddr)> {
+    let mut all = Vec::new();
+    for endpoint in world.workloads.in_service() {
+        // Only the node reaches a port on its loopback address.
+        for port in endpoint.host_ports.iter().filter(|port| !port.address.is_some_and(|it| it.is_loopback()))
+        {
+            let own = |address: &IpAddr| (port.protocol.number(), SocketAddr::new(*address, port.to.get()));
+            all.extend(endpoint.addresses.first().map(own));
+        }
+    }
+    all
+}
+
+/// Returns the ID and the name of the node that has a pod's or a node's address.
+pub fn node_and_name_at(world: &World, address: IpAddr) -> Option<(NodeId, String)> {
+    let node = addresses::node_of(world, address).or_else(|| addresses::node_with_address(world, address))?;
+    Some((node, node_name(world, node)))
+}
+
+fn evaluate_in(world: &World, topology: &impl Topology, connections: &[ConnectionKey]) -> Evaluation {
+    let decisions = connections.iter().map(|key| evaluate(world, topology, key)).collect();
     let mut rules = BTreeSet::new();
     for policy in world.policy.rulebook().enforced_policies().filter(|policy| is_observable(world, policy)) {
         for direction in Direction::ALL {

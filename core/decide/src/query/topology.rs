@@ -123,6 +123,14 @@ pub(crate) struct TopologySnapshot {
     has_forwarding_policies: bool,
 }
 
+impl TopologySnapshot {
+    /// Assumes that a pod has an address.
+    pub(crate) fn add_pod(&mut self, address: IpAddr, node: NodeId, has_policy_to_node: bool) {
+        self.nodes.remove(&address);
+        self.pods.insert(address, (node, has_policy_to_node));
+    }
+}
+
 impl Topology for TopologySnapshot {
     fn locate_pod(&self, address: IpAddr) -> Option<(NodeId, bool)> {
         self.pods.get(&address).copied()

@@ -235,6 +235,7 @@ fn container_names_and_aliases_resolve_across_nodes() {
             labels: Arc::default(),
             ports: Arc::default(),
             service_account: None,
+            unhealthy: false,
             names: vec!["shop".parse().unwrap()],
             mac: None,
             since_ms: 0,
@@ -395,6 +396,7 @@ fn explain_resolves_alias_shared_by_several_containers() {
         let container = Some(Container {
             names: vec!["db".parse().unwrap()],
             awaits_labels: false,
+            is_unhealthy: false,
             ..Container::new(runtime)
         });
         let key = key(name, "eth0");

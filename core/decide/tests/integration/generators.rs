@@ -198,6 +198,7 @@ fn container(link: u32) -> Option<Container> {
     Some(Container {
         names: vec!["db".parse().unwrap()],
         awaits_labels: link.is_multiple_of(2),
+        is_unhealthy: link.is_multiple_of(3),
         ..Container::new(runtime)
     })
 }
@@ -469,6 +470,7 @@ pub(crate) fn published_endpoint(n: u8, at: usize, address: u8) -> PublishedEndp
         labels: Arc::new(labels("x")),
         ports: Arc::default(),
         service_account: None,
+        unhealthy: false,
         names: Vec::new(),
         mac: None,
         since_ms: 0,

@@ -494,6 +494,7 @@ fn explain_reports_path_and_connectivity_problems() {
         labels: Arc::default(),
         ports: Arc::default(),
         service_account: None,
+        unhealthy: false,
         names: Vec::new(),
         mac: None,
         since_ms: 0,

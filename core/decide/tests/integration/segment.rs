@@ -95,6 +95,7 @@ fn publish(world: &mut World, n: u8, pod: &str, entry: (&str, Mac, u64)) -> BTre
         labels: Arc::default(),
         ports: Arc::default(),
         service_account: None,
+        unhealthy: false,
         names: Vec::new(),
         mac: Some(mac),
         since_ms,

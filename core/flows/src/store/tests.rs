@@ -1,9 +1,8 @@
-use tartan_api::explain::Verdict;
-use tartan_api::flows::{FlowReport, PartyKind};
+use tartan_api::flows::{Outcome, PartyKind};
 
 use super::*;
 use crate::fixtures::{SECOND, connection, denial, description, everything};
-use crate::merge_records;
+use crate::{merge_records, merge_sums};
 
 fn store() -> FlowStore {
     FlowStore::new("n1".into(), 0)
@@ -146,5 +145,68 @@ fn a_pod_that_is_older_than_the_log_gets_only_connections_that_were_in_use_since
         store.finish(older, |_| Some(description("a", "web")));
         let report = store.snapshot(everything(), Vec::new(), 500 * SECOND).report();
         assert_eq!(clients(&report), [expected.map(String::from)], "{protocol} until {end}");
+    }
+}
+
+#[test]
+fn outcomes_distinguish_working_refused_and_unanswered_connections() {
+    let works = connection(40_000, 80, SECOND);
+    let silent = TrackedConnection {
+        is_answered: false,
+        is_assured: false,
+        bytes: Some([60, 0]),
+        end_us: None,
+        ..works
+    };
+    let refused = TrackedConnection { bytes: Some([60, 40]), end_us: Some(SECOND), ..silent };
+    for (tracked, now, expected) in [
+        (works, 9, Some(Outcome::Established)),
+        (refused, 9, Some(Outcome::Refused)),
+        (silent, 2, None),
+        (silent, 4, Some(Outcome::Unanswered)),
+        (TrackedConnection { is_answered: true, ..silent }, 9, None),
+    ] {
+        let mut store = store();
+        store.describe(key_of(&tracked), Some(description("a", "web")), [0, SECOND]);
+        let reports = [store.snapshot(everything(), vec![tracked], now * SECOND).report()];
+        assert_eq!(merge_records(&reports)[0].outcome, expected);
+        assert_eq!(merge_sums(&reports)[0].is_failing(), expected.is_some_and(Outcome::is_failure));
+    }
+}
+
+#[test]
+fn restored_sums_count_each_connection_once() {
+    let (mut old, closed) = (store(), connection(40_000, 80, SECOND));
+    let open = TrackedConnection { end_us: None, ..connection(40_001, 80, SECOND) };
+    old.finish(connection(40_002, 5432, SECOND), |_| Some(description("job", "db")));
+    old.describe(key_of(&open), Some(description("a", "web")), [0, SECOND]);
+    let saved = old.snapshot(everything(), vec![closed, open], 10 * SECOND).report();
+    let mut new = FlowStore::new("n1".into(), 200 * SECOND);
+    new.restore(&saved);
+    let later = [
+        closed,
+        TrackedConnection { end_us: Some(300 * SECOND), ..open },
+        connection(40_003, 80, 250 * SECOND),
+    ];
+    later.into_iter().for_each(|it| new.finish(it, |_| Some(description("a", "web"))));
+    let reports = [new.snapshot(everything(), Vec::new(), 400 * SECOND).report()];
+    let totals: Vec<_> =
+        merge_sums(&reports).iter().map(|it| (it.totals.connections, it.totals.last)).collect();
+    assert_eq!(totals, [(3, 300_000), (1, 2000)]);
+    assert_eq!(
+        (reports[0].coverage.sums_since, &reports[0].coverage.interruptions[..]),
+        (0, &[[10_000, 200_000]][..])
+    );
+}
+
+#[test]
+fn an_edge_is_incidental_until_an_application_uses_it() {
+    let probe = connection(40_000, 80, SECOND);
+    let mut stores = ["n1", "n2"].map(|node| FlowStore::new(node.into(), 0));
+    stores[0].set_origin(6, probe.original, ConnectionOrigin::Probe, SECOND);
+    for (seen, expected) in [(probe, true), (connection(40_000, 80, 60 * SECOND), false)] {
+        stores.iter_mut().for_each(|store| store.finish(seen, |_| Some(description("a", "web"))));
+        let reports = stores.each_ref().map(|it| it.snapshot(everything(), Vec::new(), 99 * SECOND).report());
+        assert_eq!(merge_sums(&reports)[0].is_incidental, expected);
     }
 }

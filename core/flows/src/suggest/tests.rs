@@ -1,5 +1,3 @@
-use std::net::IpAddr;
-
 use super::*;
 use crate::fixtures::{connection, description, labels, report};
 use crate::merge_sums;
@@ -9,9 +7,9 @@ fn edge(port: u16) -> Edge {
 }
 
 fn policies(cluster: &Cluster, edges: &[Edge]) -> (String, BTreeSet<String>) {
-    let mut suggester = Suggester::new(cluster);
+    let mut suggester = Suggester::new(cluster, Options::default());
     let is_db = |party: &Party| party.workload.as_deref() == Some("db");
-    let policies = suggester.restrict(&edges.iter().collect::<Vec<_>>(), is_db);
+    let policies = suggester.restrict(&edges.iter().collect::<Vec<_>>(), &[], is_db);
     let text = policies.iter().map(Policy::to_yaml).collect::<Vec<_>>().join("---\n");
     assert!(text.is_empty() || tartan_objects::object::parse("suggested", &text).is_ok(), "{text}");
     (text, suggester.warnings())
@@ -59,7 +57,7 @@ fn a_selector_grows_until_it_selects_no_other_workload() {
     edge.source.labels = labels("app=web track=stable");
     let canary =
         |text| Party { workload: Some("canary".into()), labels: labels(text), ..edge.source.clone() };
-    let with = |pods| policies(&Cluster { pods, pools: Vec::new() }, std::slice::from_ref(&edge));
+    let with = |pods| policies(&Cluster { pods, ..Cluster::default() }, std::slice::from_ref(&edge));
     assert!(with(Vec::new()).0.contains("{app: web}"));
     let (text, warnings) = with(vec![canary("app=web track=canary")]);
     assert!(text.contains("{app: web, track: stable}") && warnings.is_empty(), "{text}");
@@ -68,7 +66,7 @@ fn a_selector_grows_until_it_selects_no_other_workload() {
 
 #[test]
 fn many_external_clients_do_not_open_the_port_to_pods() {
-    let cluster = Cluster { pods: Vec::new(), pools: vec!["10.0.0.0/16".parse().unwrap()] };
+    let cluster = Cluster { pools: vec!["10.0.0.0/16".parse().unwrap()], ..Cluster::default() };
     let mut edge =
         Edge { source: Party::default(), addresses: [IpAddr::from([192, 0, 2, 7])].into(), ..edge(443) };
     assert!(policies(&cluster, std::slice::from_ref(&edge)).0.contains(r#"{cidr: "192.0.2.7/32"}"#));
@@ -78,11 +76,62 @@ fn many_external_clients_do_not_open_the_port_to_pods() {
 
 #[test]
 fn what_a_policy_cannot_express_causes_a_warning() {
-    let (mut ping, mut unlabeled) = (edge(2048), edge(80));
+    let mut ping = edge(2048);
     ping.latest.protocol = 1;
     let (text, warnings) = policies(&Cluster::default(), &[ping]);
     assert!(text.contains("ingress: []") && warnings.len() == 1, "{text}");
-    unlabeled.destination.labels.clear();
-    let (text, warnings) = policies(&Cluster::default(), &[unlabeled]);
-    assert!(text.is_empty() && warnings.len() == 1, "{text}");
+}
+
+fn from(kind: PartyKind, address: [u8; 4], port: u16) -> Edge {
+    let source = Party { kind, node: (kind == PartyKind::Node).then(|| "n3".into()), ..Party::default() };
+    Edge { source, addresses: [IpAddr::from(address)].into(), ..edge(port) }
+}
+
+#[test]
+fn published_ports_stay_open_to_everyone() {
+    let published = [(("shop".into(), "db".into()), [(6, 9000)].into())].into();
+    let visitor = Edge { is_translated: true, ..from(PartyKind::Outside, [192, 0, 2, 7], 8080) };
+    let edges = [visitor, from(PartyKind::Node, [10, 0, 3, 0], 8080)];
+    let (text, warnings) = policies(&Cluster { published, ..Cluster::default() }, &edges);
+    let expected = "    - ports:\n        - {protocol: TCP, port: 8080}\n        - {protocol: TCP, port: 9000}\n  egress";
+    assert!(text.contains(expected) && !text.contains("from") && warnings.is_empty(), "{text}");
+}
+
+#[test]
+fn rules_with_addresses_cause_a_warning_and_cover_all_nodes() {
+    let node_addresses = [[172, 30, 0, 11], [10, 0, 1, 0]].map(IpAddr::from).into();
+    let edges = [from(PartyKind::Node, [10, 0, 3, 0], 80), from(PartyKind::Outside, [192, 0, 2, 7], 81)];
+    let (text, warnings) = policies(&Cluster { node_addresses, ..Cluster::default() }, &edges);
+    for address in ["172.30.0.11", "10.0.1.0", "10.0.3.0", "192.0.2.7"] {
+        assert!(text.contains(&format!("{address}/32")), "{text}");
+    }
+    assert_eq!(warnings.len(), 2, "{warnings:?}");
+}
+
+#[test]
+fn a_dns_server_accepts_all_pods_over_both_protocols() {
+    let mut lookup = edge(53);
+    lookup.latest.protocol = UDP;
+    let ports = "ports:\n        - {protocol: TCP, port: 53}\n        - {protocol: UDP, port: 53}\n";
+    let (text, _) = policies(&Cluster::default(), std::slice::from_ref(&lookup));
+    assert!(text.contains(&format!("- namespaceSelector: {{}}\n      {ports}")), "{text}");
+    let text =
+        Suggester::new(&Cluster::default(), Options::default()).default_deny("ops", &[&lookup]).to_yaml();
+    assert!(
+        text.contains("podSelector: {}") && text.contains("ingress: []") && text.ends_with(ports),
+        "{text}"
+    );
+}
+
+#[test]
+fn a_container_without_labels_is_selected_by_name_unless_it_is_gone() {
+    let mut edge = edge(80);
+    edge.source.labels.clear();
+    edge.destination.labels = labels("maintainer=someone");
+    let running = Party { pod: Some("db".into()), ..edge.destination.clone() };
+    let cluster = Cluster { pods: vec![running], ..Cluster::default() };
+    let (text, _) = policies(&cluster, std::slice::from_ref(&edge));
+    assert!(text.contains("{tartan.dev/name: db}") && text.contains("ingress: []"), "{text}");
+    let mut wide = Suggester::new(&cluster, Options { whole_namespaces: true, ..Options::default() });
+    assert!(wide.allow(&edge, Side::Ingress).unwrap().to_yaml().contains("matchLabels: {}"));
 }

@@ -10,17 +10,19 @@ use super::{Labels, Peer, Policy, Rule};
 /// Plain words that YAML 1.1 does not read as text (yaml.org/type).
 const KEYWORDS: [&str; 9] = ["y", "n", "yes", "no", "on", "off", "true", "false", "null"];
 
-pub(super) fn document(policy: &Policy) -> String {
+pub(super) fn document(policy: &Policy, api_version: &str, kind: &str) -> String {
     let types: Vec<&str> = policy.rules.keys().map(|side| words(*side).0).collect();
     let mut lines = vec![
-        "apiVersion: networking.k8s.io/v1".into(),
-        "kind: NetworkPolicy".into(),
+        format!("apiVersion: {api_version}"),
+        format!("kind: {kind}"),
         "metadata:".into(),
         format!("  name: {}", scalar(&policy.name)),
         format!("  namespace: {}", scalar(&policy.namespace)),
         "spec:".into(),
-        "  podSelector:".into(),
-        format!("    matchLabels: {}", mapping(&policy.selector)),
+        match policy.selector.is_empty() {
+            true => "  podSelector: {}".into(),
+            false => format!("  podSelector:\n    matchLabels: {}", mapping(&policy.selector)),
+        },
         format!("  policyTypes: [{}]", types.join(", ")),
     ];
     for (side, rules) in &policy.rules {
@@ -28,8 +30,9 @@ pub(super) fn document(policy: &Policy) -> String {
         lines.push(format!("  {list}:{}", if rules.is_empty() { " []" } else { "" }));
         for (name, rule) in rules {
             lines.push(format!("    # {}", name.escape_debug()));
-            lines.push(format!("    - {peers}:"));
-            lines.extend(rule_lines(rule, &policy.namespace).iter().map(|line| format!("      {line}")));
+            let start = (!rule.peers.is_empty()).then(|| format!("{peers}:"));
+            let all = start.into_iter().chain(rule_lines(rule, &policy.namespace)).enumerate();
+            lines.extend(all.map(|(at, line)| format!("    {} {line}", if at == 0 { '-' } else { ' ' })));
         }
     }
     lines.join("\n") + "\n"
@@ -47,6 +50,7 @@ fn rule_lines(rule: &Rule, own_namespace: &str) -> Vec<String> {
     let mut lines = Vec::new();
     for peer in &rule.peers {
         match peer {
+            Peer::AllPods => lines.push("  - namespaceSelector: {}".into()),
             Peer::Pods { namespace, selector } if namespace == own_namespace => {
                 lines
                     .extend(["  - podSelector:".into(), format!("      matchLabels: {}", mapping(selector))]);

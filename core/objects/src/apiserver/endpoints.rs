@@ -112,6 +112,7 @@ mod tests {
             labels: Arc::new(labels),
             ports: [NamedPort { name: "http".into(), protocol: Default::default(), port: 8080 }].into(),
             service_account: "default".parse().ok(),
+            unhealthy: false,
             names: Vec::new(),
             mac: None,
             since_ms: 0,

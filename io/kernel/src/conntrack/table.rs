@@ -5,13 +5,14 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tartan_bpf::{CachedBytes, connection_id};
-use tartan_dataplane::TrackedConnection;
 use tartan_dataplane::policy::Epoch;
+use tartan_dataplane::{ConnectionOrigin, TrackedConnection};
 
 use super::{
     CTA_ID, CTA_IP_V4_DST, CTA_IP_V4_SRC, CTA_IP_V6_DST, CTA_IP_V6_SRC, CTA_MARK, CTA_PROTO_DST_PORT,
-    CTA_PROTO_NUM, CTA_PROTO_SRC_PORT, CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE, CTA_STATUS,
-    CTA_TIMEOUT, CTA_TUPLE_IP, CTA_TUPLE_ORIG, CTA_TUPLE_PROTO, CTA_TUPLE_REPLY, Conntrack, IPS_SEEN_REPLY,
+    CTA_PROTO_NUM, CTA_PROTO_SRC_PORT, CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_FLAGS_ORIGINAL,
+    CTA_PROTOINFO_TCP_STATE, CTA_STATUS, CTA_TIMEOUT, CTA_TUPLE_IP, CTA_TUPLE_ORIG, CTA_TUPLE_PROTO,
+    CTA_TUPLE_REPLY, Conntrack, IP_CT_TCP_FLAG_BE_LIBERAL, IPS_ASSURED, IPS_SEEN_REPLY,
 };
 use crate::KernelError;
 use crate::rtnl::Message;
@@ -34,6 +35,7 @@ const CTA_PROTO_ICMPV6_CODE: u16 = 9;
 // linux/netfilter/nf_conntrack_tcp.h
 const TCP_CONNTRACK_TIME_WAIT: u8 = 7;
 const TCP_CONNTRACK_CLOSE: u8 = 8;
+const IP_CT_TCP_FLAG_WINDOW_SCALE: u8 = 1;
 
 /// The conntrack table of the calling thread's network namespace. Any thread can use a clone.
 #[derive(Debug, Clone)]
@@ -134,6 +136,12 @@ impl ConnectionTable {
         };
         let bytes =
             [CTA_COUNTERS_ORIG, CTA_COUNTERS_REPLY].map(|kind| nested_number(kind, CTA_COUNTERS_BYTES));
+        let status = field(CTA_STATUS).and_then(wire::be_u32).unwrap_or(0);
+        // An entry that missed the handshake is lenient, and has no window scale (`tcp_new`). Destroy events lack these flags.
+        let flags = tcp.and_then(|tcp| wire::find(tcp, CTA_PROTOINFO_TCP_FLAGS_ORIGINAL)?.first());
+        let is_picked_up = flags.is_some_and(|flags| {
+            flags & (IP_CT_TCP_FLAG_BE_LIBERAL | IP_CT_TCP_FLAG_WINDOW_SCALE) == IP_CT_TCP_FLAG_BE_LIBERAL
+        });
         Some(TrackedConnection {
             id: match start_ns {
                 Some(start) => connection_id(start, client.port()),
@@ -144,9 +152,9 @@ impl ConnectionTable {
             translated,
             start_us,
             end_us: timeout.map(closed).or(stop_us).map(|end| end.max(start_us.unwrap_or(0))),
-            is_answered: field(CTA_STATUS)
-                .and_then(wire::be_u32)
-                .is_some_and(|status| status & IPS_SEEN_REPLY != 0),
+            is_answered: status & IPS_SEEN_REPLY != 0,
+            is_assured: status & IPS_ASSURED != 0,
+            origin: if is_picked_up { ConnectionOrigin::PickedUp } else { ConnectionOrigin::Application },
             allowed_in: field(CTA_MARK).and_then(wire::be_u32).and_then(Epoch::of_mark),
             bytes: bytes[0].zip(bytes[1]).map(<[u64; 2]>::from),
         })

@@ -120,6 +120,7 @@ fn publish(client: &KubeClient, number: u32, owner: &KubeNode) -> Result<()> {
             labels: read.labels,
             ports: read.ports.into(),
             service_account: read.service_account,
+            unhealthy: false,
             names: Vec::new(),
             mac: None,
             since_ms: 0,

@@ -7,11 +7,14 @@
     reason = "a test that cannot go on stops"
 )]
 
+mod archive;
 mod browser;
 mod changes;
 mod commands;
+mod default_deny;
 mod load;
 mod mock_agent;
+mod outcomes;
 mod page;
 mod records;
 mod screenshots;

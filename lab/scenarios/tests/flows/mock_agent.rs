@@ -8,8 +8,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use tartan_api::explain::{RuleName, Side, Verdict};
 use tartan_api::flows::{
-    ConnectionKey, Coverage, Crossing, Decision, DirectedRule, FlowReport, Party, PartyKind, Record, Sum,
-    Totals, Tuple,
+    ConnectionKey, Coverage, Crossing, Decision, DirectedRule, FlowReport, Outcome, Party, PartyKind, Record,
+    Sum, Totals, Tuple,
 };
 use tartan_api::rpc::{Answer, Failure, FailureCode, Request};
 use tempfile::TempDir;
@@ -185,6 +185,11 @@ pub(crate) fn add_connection(report: &mut FlowReport, parties: [usize; 2], port:
         latest,
         addresses: [].into(),
         totals,
+        outcome: (verdict == Verdict::Allow).then_some(Outcome::Established),
+        last_start: now,
+        is_incidental: false,
+        is_translated: false,
+        cause: None,
     });
     let (tuple, time) =
         (Tuple { protocol: 6, client: SocketAddr::new(client, 40_000), server }, Some(now - size));
@@ -221,5 +226,29 @@ pub(crate) fn large_cluster() -> FlowReport {
             call(at(team, 2), at(team * 7 + 3, 4), Verdict::Deny);
         }
     }
+    report
+}
+
+/// Returns one namespace with 45 workloads, and a Prometheus that calls all of them. One call is denied, and one is refused.
+pub(crate) fn large_namespace() -> FlowReport {
+    let mut report = empty_report();
+    let (services, stores) =
+        (&TEAMS[..36], ["postgres", "redis", "kafka", "elasticsearch", "object-storage-proxy", "rabbitmq"]);
+    let names = ["storefront", "mobile-api", "admin"].iter().chain(services).chain(&stores);
+    let prometheus = names.map(|name| add_workload(&mut report, "shop", name)).count();
+    add_workload(&mut report, "monitoring", "prometheus");
+    for service in 3..39 {
+        let caller = if service < 15 { service % 3 } else { service - 12 };
+        add_connection(&mut report, [caller, service], 8080, Verdict::Allow);
+        add_connection(&mut report, [service, 39 + service % 6], 5432, Verdict::Allow);
+        if service < 31 {
+            add_connection(&mut report, [service, service + 3 + service % 5], 8080, Verdict::Allow);
+        }
+    }
+    (0..prometheus)
+        .for_each(|server| add_connection(&mut report, [prometheus, server], 9100, Verdict::Allow));
+    add_connection(&mut report, [7, 39], 5432, Verdict::Deny);
+    add_connection(&mut report, [20, 26], 8443, Verdict::Allow);
+    report.sums.last_mut().unwrap().outcome = Some(Outcome::Refused);
     report
 }

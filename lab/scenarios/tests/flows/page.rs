@@ -2,6 +2,8 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::path::Path;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tartan_api::explain::Verdict;
@@ -9,7 +11,9 @@ use tartan_scenarios::policies::apply;
 use tartan_scenarios::run;
 
 use crate::browser::{Browser, Ui};
-use crate::mock_agent::{MockAgent, add_connection, add_workload, empty_report, large_cluster};
+use crate::mock_agent::{
+    MockAgent, add_connection, add_workload, empty_report, large_cluster, large_namespace,
+};
 use crate::suggestions::demo;
 
 const BOXES: &str = "texts('.box .name').sort()";
@@ -205,5 +209,87 @@ fn many_namespaces_collapse_and_open_without_overlapping_labels() {
         assert_no_overlap(&mut browser);
         assert_eq!(browser.eval("all('#map')[0].scrollWidth - all('#map')[0].clientWidth"), Value::from(0));
     }
+    assert_eq!(browser.errors, [""; 0]);
+}
+
+#[test]
+fn a_database_that_refuses_or_ignores_connections_shows_within_ten_seconds() {
+    let lab = demo(&[]);
+    let (ui, mut browser) = (Ui::start(&["--lab", lab.name()]), Browser::start());
+    browser.resize(1440, 900);
+    browser.open(&ui.url);
+    browser.wait_for("all('.box').length === 10");
+    for (pod, port, action, shown, clients) in [
+        ("platform/postgres-1", 5432, "reject with tcp reset", "postgresrefuses", 2),
+        ("platform/redis-1", 6379, "drop", "redisno answer", 1),
+    ] {
+        let rule = format!(
+            "table inet outage {{ chain input {{ type filter hook input priority 0; tcp dport {port} {action}; }}; }}"
+        );
+        lab.in_pod(pod, &["nft", &rule]);
+        let start = Instant::now();
+        browser.wait_for(&format!(
+            "texts('.box.failing').includes('{shown}') && texts('.edge.failing').filter((it) => it.includes('{port}')).length === {clients} \
+             && texts('#details .item').filter((it) => it.includes('{port}') && it.includes('failed')).length === {clients}"
+        ));
+        assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());
+    }
+    screenshot(&mut browser, "outage");
+    assert_eq!(browser.errors, [""; 0]);
+}
+
+/// Writes a screenshot to `target/screenshots`, for review.
+fn screenshot(browser: &mut Browser, name: &str) {
+    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("screenshots");
+    std::fs::create_dir_all(&directory).unwrap();
+    browser.move_mouse_away();
+    browser.screenshot(&directory.join(format!("{name}.png")));
+}
+
+#[test]
+fn a_namespace_of_45_workloads_fits_the_window_and_can_be_narrowed() {
+    const FITS: &str = "all('.box').every((box) => box.getBoundingClientRect().bottom <= innerHeight) \
+                        && all('#map')[0].scrollWidth <= all('#map')[0].clientWidth";
+    const CUT_NAMES: &str = "all('.box .name').filter((it) => it.scrollWidth > it.clientWidth || it.scrollHeight > it.clientHeight + 1).map((it) => it.textContent)";
+    let agent = MockAgent::start(large_namespace());
+    let (ui, mut browser) = (Ui::start(&["--socket", &agent.socket()]), Browser::start());
+    browser.resize(1440, 900);
+    browser.open(&ui.url);
+    // DejaVu Sans is the widest of the usual fonts.
+    for font in ["DejaVu Sans", ""] {
+        browser.wait_for("all('.box').length === 45 && texts('#map-note')[0].includes('prometheus')");
+        browser.eval(&format!("document.body.style.fontFamily = '{font}'"));
+        browser.click("#rearrange");
+        screenshot(&mut browser, &format!("namespace{font}"));
+        assert_eq!([browser.eval(FITS), browser.eval(CUT_NAMES)], [json!(true), json!([])], "{font}");
+        assert_no_overlap(&mut browser);
+    }
+    assert_eq!(
+        browser.eval("new Set(all('.line').map((line) => line.getAttribute('stroke-width'))).size > 10"),
+        true
+    );
+    browser.click("[data-zoom='1.25']");
+    assert_eq!(browser.eval(FITS), false);
+    browser.click("[data-zoom=fit]");
+    browser.click("[name=monitoring]");
+    browser.wait_for(&format!("all('.box').length === 46 && {FITS}"));
+    ["/", "-", "m", "o", "n", "i", "t", "o", "r", "i", "n", "g"]
+        .into_iter()
+        .for_each(|key| browser.press(key));
+    browser.wait_for(&format!("!{BOXES}.includes('prometheus') && all('.box').length === 44"));
+    browser.click("#clear");
+    browser.wait_for("all('.box').length === 45");
+    browser.click("[title='shop/admin']");
+    browser.wait_for(&format!("{BOXES}.join() === 'admin,alerts,audit,billing,catalog,prometheus'"));
+    screenshot(&mut browser, "neighbors");
+    browser.press("Escape");
+    browser.wait_for("all('.box').length === 45");
+
+    for (index, party) in agent.report.lock().unwrap().parties.iter_mut().enumerate().take(45) {
+        let labels =
+            [("project", ["blog", "store"][index % 2].into()), ("service", party.labels["app"].clone())];
+        party.labels.extend(labels.map(|(key, value)| (format!("com.docker.compose.{key}"), value)));
+    }
+    browser.wait_for("texts('.frame .title').sort().join() === 'blog,store'");
     assert_eq!(browser.errors, [""; 0]);
 }

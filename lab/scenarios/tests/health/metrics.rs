@@ -34,7 +34,12 @@ const OF_FLOOD: &str = "tartan_flow_log_lost_events_total";
 /// The metrics that a node has without BGP, the sleeve, a mesh and proxies that ask.
 fn of_every_node() -> BTreeMap<String, String> {
     let parts = ["tartan_bgp_", "tartan_sleeve_", "tartan_mesh_", "tartan_authorizer_"];
-    let is_of_some = |name: &str| parts.iter().any(|part| name.starts_with(part));
+    // These need `flow_metrics`, and are tested by `flows`.
+    let is_of_pairs = |name: &str| {
+        name.starts_with("tartan_flow_")
+            && ["_connections_total", "_bytes_total"].iter().any(|end| name.ends_with(end))
+    };
+    let is_of_some = |name: &str| parts.iter().any(|part| name.starts_with(part)) || is_of_pairs(name);
     reference().into_iter().filter(|(name, _)| !is_of_some(name)).collect()
 }
 
@@ -186,6 +191,9 @@ fn every_metric_of_the_reference_is_exposed_and_moves() {
         "tartan_policy_log_lost_total",
         OF_SEGMENT,
         OF_FLOOD,
+        "tartan_flow_file_skipped_records_total",
+        // `flows` tests this one.
+        "tartan_policy_staged_denied_pairs",
     ];
     let tried: BTreeSet<String> = named.into_iter().chain(rest.map(Into::into)).collect();
     assert_eq!(tried, of_every_node().into_keys().collect::<BTreeSet<_>>(), "every metric was seen to move");

@@ -31,6 +31,7 @@ pages! {
     readme: "README.md" => in_lab,
     getting_started: "docs/getting-started.md" => with_podman,
     bgp: "docs/guides/bgp.md" => in_lab,
+    default_deny: "docs/guides/default-deny.md" => in_lab,
     docker: "docs/guides/docker.md" => with_docker,
     egress: "docs/guides/egress.md" => in_lab,
     fast_path: "docs/guides/fast-path.md" => in_lab,

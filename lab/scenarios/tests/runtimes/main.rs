@@ -89,6 +89,7 @@ fn containers_have_their_network(release: Release, engine: Engine, attachment: &
     n1.assert_reaches(Some("near"), SocketAddr::new(free, 80), "fixed");
 
     a_container_joins_and_leaves(n1, n2, engine);
+    names_follow_projects_and_health(n1, n2, engine);
 
     // The labels are those that `run -l` gave.
     let policy = only_from("web", &["far"]);
@@ -127,4 +128,28 @@ fn free_address(host: &Host) -> IpAddr {
     let blocks = rows.as_array().into_iter().flatten().filter(|row| row["node"] == host.name);
     let block = blocks.filter_map(|row| row["block"].as_str()).find_map(|block| block.strip_suffix(".0/24"));
     format!("{}.200", block.unwrap_or_else(|| panic!("no block of {}: {rows}", host.name))).parse().unwrap()
+}
+
+fn names_follow_projects_and_health(n1: &Host, n2: &Host, engine: Engine) {
+    let of_project = |project: &str| format!("-l com.docker.compose.project={project}");
+    n1.start("api", &of_project("shop"));
+    for (name, project, options) in
+        [("good", "shop", ""), ("sick", "shop", "--health-cmd false"), ("other", "blog", "")]
+    {
+        n2.start(name, &format!("{} --network-alias db {options}", of_project(project)));
+    }
+    let [good, sick, other] = ["good", "sick", "other"].map(|name| n2.addresses(name));
+    n1.assert_finds("api", "db.all.tartan", &[good.clone(), sick].concat());
+    for (name, expected) in [
+        ("db.tartan", &good),
+        ("db.healthy.tartan", &good),
+        ("db.blog.tartan", &other),
+        ("blog-db.tartan", &other),
+    ] {
+        n1.assert_finds("api", name, expected);
+    }
+    assert!(n2.run("tartan status -o json").contains("ContainerNameShared"));
+    let grace = if engine == Engine::Podman { "--time 0" } else { "" };
+    n1.run(&format!("{engine} rm -f {grace} api"));
+    n2.run(&format!("{engine} rm -f {grace} good sick other"));
 }

@@ -9,21 +9,30 @@ use anyhow::Result;
 use serde::Serialize;
 use tartan_api::flows::{Coverage, FlowQuery, FlowReport};
 use tartan_api::rpc::{Failure, FailureCode, Request};
-use tartan_flows::{Edge, Flow, MAX_CLOCK_DIFFERENCE_MS, merge_records, merge_sums};
+use tartan_flows::rows::time;
+use tartan_flows::{Collected, Edge, Flow, MAX_CLOCK_DIFFERENCE_MS, merge_records, merge_sums};
 use tartan_model::{Cidr, Names};
 
-use super::rows::time;
+use crate::args::ObservedArgs;
 use crate::client::agent::Agent;
 use crate::client::fleet::Fleet;
+use crate::client::target::Shared;
+use crate::input::records;
 use crate::output::say;
 
 /// The number of nodes that a message lists.
 const MAX_LISTED_NODES: usize = 8;
+/// Most applications have jobs that run less often than this.
+const SHORT_PERIOD_MS: u64 = 86_400_000;
 
 /// The answers of the nodes to one query.
 pub(crate) struct ClusterLog {
     query: FlowQuery,
     reports: Vec<FlowReport>,
+    /// The sums of records that the user has collected.
+    collected: Option<FlowReport>,
+    /// True if the user has limited the number of records.
+    pub(crate) is_limited: bool,
     /// An agent that has answered.
     agent: Arc<Agent>,
     missing: BTreeMap<String, String>,
@@ -72,10 +81,44 @@ impl ClusterLog {
         Ok(ClusterLog {
             query: query.clone(),
             reports,
+            collected: None,
+            is_limited: false,
             agent,
             missing,
             duration_ms: super::millis(start.elapsed()),
         })
+    }
+
+    /// Reads the sums that a command learns from.
+    pub(crate) fn observed(shared: &Shared, args: &ObservedArgs) -> Result<ClusterLog> {
+        let query =
+            FlowQuery { period_ms: args.since.map(super::millis), with_sums: true, ..FlowQuery::default() };
+        let mut log = ClusterLog::read(&Fleet::new(shared, super::NODE_TIMEOUT)?, &query)?;
+        if !args.flows.is_empty() {
+            let mut collected = Collected::new(query.start(log.now_ms()), log.sums_since());
+            args.flows.iter().try_for_each(|path| records::read(path, &mut collected))?;
+            log.collected = Some(collected.report());
+        }
+        Ok(log)
+    }
+
+    /// Returns the time from which the sums are complete.
+    fn sums_since(&self) -> u64 {
+        let live = self.reports.iter().map(|report| report.coverage.sums_since).max().unwrap_or_default();
+        self.collected.as_ref().map_or(live, |collected| collected.coverage.sums_since.min(live))
+    }
+
+    pub(crate) fn has_staged_policies(&self) -> bool {
+        self.reports.iter().any(|report| report.has_staged_policies)
+    }
+
+    /// Returns the protocols and ports that each pod has published on its node, by the pod's first address.
+    pub(crate) fn published_ports(&self) -> BTreeMap<IpAddr, Vec<(u8, u16)>> {
+        let mut all: BTreeMap<IpAddr, Vec<(u8, u16)>> = BTreeMap::new();
+        for (protocol, address) in self.reports.iter().flat_map(|report| &report.published) {
+            all.entry(address.ip()).or_default().push((*protocol, address.port()));
+        }
+        all
     }
 
     pub(crate) fn agent(&self) -> &Agent {
@@ -83,11 +126,13 @@ impl ClusterLog {
     }
 
     pub(crate) fn flows(&self) -> Vec<Flow<'_>> {
-        merge_records(&self.reports)
+        let mut flows = merge_records(&self.reports);
+        flows.retain(|flow| flow.matches(&self.query));
+        flows
     }
 
     pub(crate) fn edges(&self) -> Vec<Edge> {
-        merge_sums(&self.reports)
+        merge_sums(self.reports.iter().chain(&self.collected))
     }
 
     pub(crate) fn pools(&self) -> Vec<Cidr> {
@@ -99,18 +144,16 @@ impl ClusterLog {
         self.reports.iter().map(|report| report.coverage.now).max().unwrap_or_default()
     }
 
-    /// Warns if a node's sums cover a shorter period than `--since` requests.
+    /// Warns if the sums cover less than a day, or less than `--since` requests.
     pub(crate) fn warn_of_short_period(&self) {
-        let Some(FlowReport { node, coverage, .. }) =
-            self.reports.iter().max_by_key(|it| it.coverage.sums_since)
-        else {
-            return;
-        };
-        if self.query.period_ms.is_some() && coverage.sums_since > self.query.start(coverage.now) {
-            let length = Duration::from_secs(coverage.now.saturating_sub(coverage.sums_since) / 1000);
-            let length = humantime::format_duration(length);
+        let (now, since) = (self.now_ms(), self.sums_since());
+        let length_ms = now.saturating_sub(since.max(self.query.start(now)));
+        let length = humantime::format_duration(Duration::from_secs(length_ms / 1000));
+        if self.query.period_ms.is_some() && since > self.query.start(now) {
+            say(format_args!("warning: the flow log covers only {length}, which is less than --since"));
+        } else if length_ms < SHORT_PERIOD_MS {
             say(format_args!(
-                "warning: the flow log of {node} covers only {length}, which is less than --since"
+                "warning: only {length} of traffic was observed, so rare connections may be missing"
             ));
         }
     }
@@ -118,7 +161,9 @@ impl ClusterLog {
     /// Returns true if the answers have all connections of a pod's address.
     pub(crate) fn observes(&self, node: &str, address: IpAddr) -> bool {
         let of_node = self.reports.iter().filter(|report| report.node == node);
+        let is_collected = |collected: &FlowReport| collected.nodes.iter().any(|other| other == node);
         of_node.flat_map(|report| &report.logged).any(|range| range.contains(address))
+            || !self.has_node(node) && self.collected.as_ref().is_some_and(is_collected)
     }
 
     fn has_node(&self, node: &str) -> bool {
@@ -146,7 +191,7 @@ impl ClusterLog {
         let all = || self.reports.iter().map(|report| &report.coverage);
         let sum = |count: fn(&Coverage) -> u64| all().map(count).fold(0, u64::saturating_add);
         let since = |coverage: &Coverage| {
-            let kept = if self.query.with_sums { coverage.sums_since } else { coverage.records_since };
+            let kept = if self.query.with_sums { self.sums_since() } else { coverage.records_since };
             kept.max(self.query.start(coverage.now))
         };
         let mut warnings: Vec<String> =
@@ -158,8 +203,13 @@ impl ClusterLog {
             "denied packets were not logged, because the kernel logs only 100 a second",
         );
         warn(sum(|it| it.skipped), "recent connections were skipped, because a node tracks too many");
-        if !self.query.with_sums {
+        if !self.query.with_sums && !self.is_limited {
             warn(sum(|it| it.omitted), "older records were left out; use filters or a shorter period");
+        }
+        for FlowReport { node, coverage, .. } in self.reports.iter().filter(|_| self.collected.is_none()) {
+            for [start, end] in coverage.interruptions.iter().map(|period| period.map(time)) {
+                warnings.push(format!("node {node} kept no flow log from {start} to {end}"));
+            }
         }
         let known: BTreeSet<&String> = self.reports.iter().flat_map(|report| &report.nodes).collect();
         let others: Vec<&String> = known
@@ -170,7 +220,7 @@ impl ClusterLog {
         // A host that did not answer may have another name as a node.
         if others.len() > self.missing.keys().filter(|name| !known.contains(name)).count() {
             warnings.push(format!(
-                "the cluster's other nodes ({}) were not read",
+                "the cluster's other nodes ({}) were not read; to reach other hosts, add --ssh HOST... or set TARTAN_SSH",
                 Names::first(MAX_LISTED_NODES, others.into_iter())
             ));
         }

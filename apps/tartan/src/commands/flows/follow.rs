@@ -1,14 +1,13 @@
 //! `tartan flows --follow`: asks the nodes once a second, and prints what is new.
 
-use std::collections::HashMap;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use tartan_api::flows::FlowQuery;
-use tartan_flows::{Flow, Sighting};
+use tartan_flows::Printed;
 
-use super::{ClusterLog, FlowRow, ServiceNames, json_lines, millis};
+use super::{ClusterLog, ServiceNames, StagedVerdicts, flow_rows, json_lines, millis};
 use crate::client::fleet::Fleet;
 use crate::output::table;
 use crate::output::{Output, offer, offer_text, say};
@@ -20,23 +19,15 @@ const OVERLAP: Duration = Duration::from_secs(3);
 const MAX_CATCH_UP: Duration = Duration::from_secs(120);
 /// Minimum time between two warnings about lost events. Queries overlap by this time, so every loss is reported.
 const LOSS_INTERVAL: Duration = OVERLAP;
-/// A connection that ended this long ago is known to all its nodes, and the next query may no longer return it.
-const SETTLE_TIME: Duration = Duration::from_secs(2);
 
-pub(super) fn run(fleet: &Fleet, mut query: FlowQuery, output: Output) -> Result<()> {
+pub(super) fn run(fleet: &Fleet, mut query: FlowQuery, is_staged_only: bool, output: Output) -> Result<()> {
     let (mut printed, mut services) = (Printed::default(), ServiceNames::default());
     let backlog = query.period_ms.map(Duration::from_millis);
     let started = Instant::now();
     query.period_ms = Some(millis(backlog.unwrap_or(OVERLAP)));
     let first = ClusterLog::read(fleet, &query)?;
     let mut notes = Notes::new(&first);
-    for flow in first.flows() {
-        printed.set(
-            &flow,
-            if backlog.is_some() { Progress::Seen } else { Printed::progress_of(&flow) },
-            started,
-        );
-    }
+    first.flows().iter().for_each(|flow| printed.add_earlier(flow, backlog.is_some(), first.now_ms()));
     if output != Output::Json && !offer_text(&table::flow_header())? {
         return Ok(());
     }
@@ -58,10 +49,16 @@ pub(super) fn run(fleet: &Fleet, mut query: FlowQuery, output: Output) -> Result
             }
         };
         notes.update(&log);
-        let flows = log.flows();
-        let settled_ms = log.now_ms().saturating_sub(millis(SETTLE_TIME));
-        let due = flows.iter().filter(|flow| printed.is_due(flow, settled_ms, now));
-        let rows: Vec<FlowRow> = due.map(|flow| FlowRow::new(flow, &mut services, log.agent())).collect();
+        let mut flows = log.flows();
+        flows.retain(|flow| printed.is_due(flow, log.now_ms()));
+        let staged = StagedVerdicts::new(&log, &[], &flows).map(|verdicts| verdicts.of_flows).unwrap_or_else(
+            |error| {
+                say(format_args!("warning: cannot evaluate the staged policies: {error:#}"));
+                Vec::new()
+            },
+        );
+        let mut rows = flow_rows(&log, &flows, &staged, &mut services);
+        rows.retain(|row| !is_staged_only || table::is_staged_denial(&row.decision));
         let is_read = match output {
             Output::Json => offer(&json_lines(&rows)?)?,
             Output::Table | Output::Wide | Output::Yaml => {
@@ -80,52 +77,7 @@ pub(super) fn run(fleet: &Fleet, mut query: FlowQuery, output: Output) -> Result
             complete = [complete[1], now];
         }
         extra = Duration::ZERO;
-        printed.forget_older(now);
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Progress {
-    /// Seen once. By the next round, the other node has seen it too, and a short connection has ended.
-    Seen,
-    PrintedOpen,
-    PrintedEnded,
-}
-
-/// What has been printed of each connection, and when it was last seen.
-#[derive(Default)]
-struct Printed(HashMap<Sighting, (Progress, Instant)>);
-
-impl Printed {
-    /// Returns true if a connection is to be printed now. One that ended before `settled_ms` does not wait for the next round.
-    fn is_due(&mut self, flow: &Flow<'_>, settled_ms: u64, now: Instant) -> bool {
-        let before = flow
-            .sightings
-            .iter()
-            .filter_map(|sighting| self.0.get(sighting))
-            .map(|(progress, _)| *progress)
-            .max()
-            // The connection was printed as denied, and has continued since.
-            .filter(|progress| {
-                !(*progress == Progress::PrintedEnded && flow.was_interrupted && flow.end.is_none())
-            })
-            .or(flow.end.is_some_and(|end| end < settled_ms).then_some(Progress::Seen));
-        let after = before.map_or(Progress::Seen, |before| before.max(Printed::progress_of(flow)));
-        self.set(flow, after, now);
-        before.is_some_and(|before| after > before)
-    }
-
-    fn progress_of(flow: &Flow<'_>) -> Progress {
-        if flow.end.is_some() { Progress::PrintedEnded } else { Progress::PrintedOpen }
-    }
-
-    fn set(&mut self, flow: &Flow<'_>, progress: Progress, now: Instant) {
-        self.0.extend(flow.sightings.iter().map(|sighting| (sighting.clone(), (progress, now))));
-    }
-
-    /// Forgets the connections that no later query can return.
-    fn forget_older(&mut self, now: Instant) {
-        self.0.retain(|_, (_, seen)| now - *seen < MAX_CATCH_UP + 2 * OVERLAP);
+        printed.forget_before(log.now_ms().saturating_sub(millis(MAX_CATCH_UP + 2 * OVERLAP)));
     }
 }
 

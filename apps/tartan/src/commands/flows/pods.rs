@@ -1,84 +1,110 @@
-//! Finds pods that exist now and can stand for the workloads of an edge, so that today's policies can be evaluated for it.
+//! Evaluates policies for observed traffic, with the pods that exist now.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::collections::BTreeSet;
 
 use anyhow::Result;
-use tartan_api::flows::{ConnectionKey, Decision, DirectedRule, Evaluation, Party, PartyKind};
+use tartan_api::explain::Verdict;
+use tartan_api::flows::{Decision, DirectedRule, Evaluation, EvaluationQuery};
 use tartan_api::rpc::Request;
-use tartan_flows::suggest::Cluster;
-use tartan_flows::{Edge, workload_name};
+use tartan_flows::suggest::{Cluster, WorkloadName, workload_of};
+use tartan_flows::{Edge, Flow, Pods, Preview, edges_of};
 use tartan_objects::object::Object;
 
 use super::ClusterLog;
 use crate::client::agent::Agent;
+use crate::client::older_agent::is_unknown_request;
 
 /// The pods of the cluster.
-pub(crate) struct CurrentPods {
+pub(crate) struct CurrentPods<'a> {
+    agent: &'a Agent,
+    pub(crate) pods: Pods,
     pub(crate) cluster: Cluster,
-    /// The namespaces and names of the workloads whose traffic the log lacks in part, because of a pod's node or network.
-    pub(crate) unobserved: BTreeSet<(String, String)>,
-    /// By namespace and workload.
-    addresses: BTreeMap<(Option<String>, Option<String>), Vec<IpAddr>>,
+    /// The workloads whose traffic the log lacks in part, because of a pod's node or network.
+    pub(crate) unobserved: BTreeSet<WorkloadName>,
 }
 
-impl CurrentPods {
-    pub(crate) fn read(log: &ClusterLog) -> Result<CurrentPods> {
-        let cluster = Cluster { pods: Vec::new(), pools: log.pools() };
-        let mut pods = CurrentPods { cluster, unobserved: BTreeSet::new(), addresses: BTreeMap::new() };
-        for row in log.agent().all_endpoints()? {
-            let workload = workload_name(row.pod.name.as_str(), &row.labels);
-            if !row.addresses.iter().all(|address| log.observes(&row.node, *address)) {
-                pods.unobserved.insert((row.pod.namespace.to_string(), workload.clone()));
+impl CurrentPods<'_> {
+    pub(crate) fn read(log: &ClusterLog) -> Result<CurrentPods<'_>> {
+        let pods = Pods::new(log.agent().all_endpoints()?, log.pools());
+        let (mut cluster, mut unobserved) =
+            (Cluster { pools: log.pools(), ..Cluster::default() }, BTreeSet::new());
+        let published = log.published_ports();
+        for (pod, addresses) in pods.all() {
+            if !addresses
+                .iter()
+                .all(|address| log.observes(pod.node.as_deref().unwrap_or_default(), *address))
+            {
+                unobserved.insert(workload_of(pod));
             }
-            let party = Party {
-                kind: PartyKind::Pod,
-                namespace: Some(row.pod.namespace.to_string()),
-                pod: Some(row.pod.name.to_string()),
-                workload: Some(workload),
-                node: Some(row.node),
-                labels: row.labels,
-            };
-            pods.addresses
-                .entry((party.namespace.clone(), party.workload.clone()))
-                .or_default()
-                .extend(row.addresses);
-            pods.cluster.pods.push(party);
-        }
-        Ok(pods)
-    }
-
-    /// Returns a connection like the edge's latest one. Returns `None` if one of its workloads has no pod any more.
-    pub(crate) fn connection(&self, edge: &Edge) -> Option<ConnectionKey> {
-        let ConnectionKey { protocol, client, server } = edge.latest;
-        let client = self.address(&edge.source, client)?;
-        let server = SocketAddr::new(self.address(&edge.destination, server.ip())?, server.port());
-        Some(ConnectionKey { protocol, client, server })
-    }
-
-    fn address(&self, party: &Party, seen: IpAddr) -> Option<IpAddr> {
-        match party.kind {
-            PartyKind::Pod => {
-                let all = self.addresses.get(&(party.namespace.clone(), party.workload.clone()))?;
-                let of_family = all.iter().copied().filter(|address| address.is_ipv4() == seen.is_ipv4());
-                of_family.max_by_key(|address| *address == seen)
+            for ports in addresses.iter().filter_map(|address| published.get(address)) {
+                cluster.published.entry(workload_of(pod)).or_default().extend(ports);
             }
-            PartyKind::UnknownPod => None,
-            PartyKind::Node | PartyKind::Outside => Some(seen),
+            cluster.pods.push(pod.clone());
         }
+        Ok(CurrentPods { agent: log.agent(), pods, cluster, unobserved })
     }
 
-    /// Evaluates the policies, as if `objects` were applied. Returns a decision for each edge whose pods exist, and all rules.
-    pub(crate) fn evaluate(
+    /// Evaluates the policies as if `objects` were applied. Returns the strictest decision for each edge, and all rules.
+    pub(crate) fn evaluate(&self, objects: Vec<Object>, edges: &[&Edge]) -> Result<EdgeDecisions> {
+        let mut preview = Preview::new(&self.pods, edges);
+        let Evaluation { decisions, rules } = self.ask(&mut preview, objects, false)?.unwrap_or_default();
+        Ok((preview.by_edge(decisions), rules))
+    }
+
+    /// Evaluates a preview. Returns `None` if `staged` is true and no staged policy has an effect.
+    pub(super) fn ask(
         &self,
-        agent: &Agent,
+        preview: &mut Preview,
         objects: Vec<Object>,
-        edges: &[&Edge],
-    ) -> Result<(Vec<Option<Decision>>, Vec<DirectedRule>)> {
-        let keys: Vec<Option<ConnectionKey>> = edges.iter().map(|edge| self.connection(edge)).collect();
-        let request = Request::Evaluate { objects, connections: keys.iter().flatten().copied().collect() };
-        let Evaluation { decisions, rules } = agent.ask(&request)?;
-        let mut decisions = decisions.into_iter();
-        Ok((keys.iter().map(|key| key.and_then(|_| decisions.next())).collect(), rules))
+        staged: bool,
+    ) -> Result<Option<Evaluation>> {
+        let (stand_ins, connections) = (preview.stand_ins.clone(), preview.connections.clone());
+        let request = Request::EvaluateObserved(EvaluationQuery {
+            objects: objects.clone(),
+            staged,
+            stand_ins,
+            connections,
+        });
+        if staged {
+            return self.agent.ask_if_known(&request, "cannot evaluate staged policies for observed traffic");
+        }
+        match self.agent.ask(&request) {
+            Err(error) if is_unknown_request(&error) => {
+                preview.remove_stand_ins();
+                self.agent
+                    .ask(&Request::Evaluate { objects, connections: preview.connections.clone() })
+                    .map(Some)
+            }
+            answer => answer,
+        }
+    }
+}
+
+/// The decision for each edge, or `None` if a pod is unknown, and all rules whose use the flow log can show.
+pub(crate) type EdgeDecisions = (Vec<Option<Decision>>, Vec<DirectedRule>);
+
+/// The verdicts that traffic would get if the staged policies were enforced.
+pub(crate) struct StagedVerdicts {
+    pub(crate) of_edges: Vec<Option<Verdict>>,
+    pub(crate) of_flows: Vec<Option<Verdict>>,
+}
+
+impl StagedVerdicts {
+    /// Asks an agent only if there are staged policies.
+    pub(crate) fn new(log: &ClusterLog, edges: &[Edge], flows: &[Flow<'_>]) -> Result<StagedVerdicts> {
+        let mut verdicts =
+            StagedVerdicts { of_edges: vec![None; edges.len()], of_flows: vec![None; flows.len()] };
+        if !log.has_staged_policies() || edges.is_empty() && flows.is_empty() {
+            return Ok(verdicts);
+        }
+        let (pods, (distinct, indexes)) = (CurrentPods::read(log)?, edges_of(flows));
+        let mut preview = Preview::new(&pods.pods, &edges.iter().chain(&distinct).collect::<Vec<_>>());
+        if let Some(evaluation) = pods.ask(&mut preview, Vec::new(), true)? {
+            let decisions = preview.by_edge(evaluation.decisions);
+            let verdict = |at: usize| Some(decisions.get(at)?.as_ref()?.verdict);
+            verdicts.of_edges = (0..edges.len()).map(verdict).collect();
+            verdicts.of_flows = indexes.into_iter().map(|at| verdict(edges.len() + at)).collect();
+        }
+        Ok(verdicts)
     }
 }

@@ -38,6 +38,8 @@ fn values_schema() -> Value {
             "interface": {"type": "string"},
             "secrets": {"type": "array", "uniqueItems": true, "items": {"type": "string", "maxLength": MAX_SECRET}},
             "metrics": {"type": "boolean"},
+            "flowMetrics": {"type": "boolean"},
+            "flowFile": {"type": "boolean"},
             "imagePullSecrets": {"type": "array", "items": {"type": ["string", "object"]}},
             "cniBinDir": directory,
             "cniConfDir": directory,

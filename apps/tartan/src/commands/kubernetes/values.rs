@@ -42,6 +42,8 @@ struct Values {
     api_server_port: Port,
     secrets: Vec<NetworkName>,
     metrics: bool,
+    flow_metrics: bool,
+    flow_file: bool,
     health_port: Port,
     metrics_port: Port,
     sleeve_port: Port,

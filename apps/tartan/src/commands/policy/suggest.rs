@@ -1,93 +1,232 @@
 //! `tartan policy suggest`: writes NetworkPolicies that allow the connections in the flow log, and checks them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
-use tartan_api::explain::Verdict;
-use tartan_api::flows::Party;
+use tartan_api::explain::{Side, Verdict};
+use tartan_api::flows::{Decision, Party, PartyKind};
 use tartan_api::rpc::Request;
-use tartan_api::verb::Plan;
+use tartan_api::verb::{NodeRow, Plan};
 use tartan_flows::Edge;
-use tartan_flows::suggest::{Policy, Suggester, full_name};
-use tartan_model::ProtocolNumber;
+use tartan_flows::suggest::{Options, Policy, Suggester, full_name, workload_of};
+use tartan_model::{Names, ProtocolNumber};
 use tartan_objects::object::{self, Object};
 
 use crate::args::SuggestArgs;
-use crate::client::fleet::Fleet;
 use crate::client::target::Shared;
-use crate::commands::flows::{ClusterLog, CurrentPods, NODE_TIMEOUT, sums_of};
-use crate::output::{Output, json, print, print_text, say};
+use crate::commands::flows::{ClusterLog, CurrentPods};
+use crate::input::suggest::did_you_mean;
+use crate::input::usage::Usage;
+use crate::output::{Output, json, print, print_text, say, table};
+
+/// The number of workloads that a message lists.
+const MAX_LISTED: usize = 20;
 
 pub(crate) fn run(shared: &Shared, args: &SuggestArgs) -> Result<ExitCode> {
-    let log = ClusterLog::read(&Fleet::new(shared, NODE_TIMEOUT)?, &sums_of(args.since))?;
-    let (pods, edges, reach) = (CurrentPods::read(&log)?, log.edges(), log.reach());
-    let is_wanted = |namespace: &str| args.namespace.as_ref().is_none_or(|name| name.as_str() == namespace);
-    let is_in_wanted = |party: &Party| party.namespace.as_deref().is_some_and(is_wanted);
-    let concerned = edges.iter().filter(|edge| is_in_wanted(&edge.source) || is_in_wanted(&edge.destination));
-    let (allowed, mut warnings) = working_edges(&log, &pods, concerned)?;
-    // A policy that is written from a part of a workload's traffic would cut the rest.
-    let unobserved = pods.unobserved.iter().filter(|(namespace, _)| is_wanted(namespace));
-    let unobserved: BTreeSet<String> =
-        unobserved.map(|(namespace, name)| format!("{namespace}/{name}")).collect();
-    let mut suggester = Suggester::new(&pods.cluster);
-    let policies =
-        suggester.restrict(&allowed, |party| is_in_wanted(party) && !unobserved.contains(&full_name(party)));
-    let objects = objects_of(&policies)?;
+    let log = ClusterLog::observed(shared, &args.observed)?;
+    let (mut pods, edges) = (CurrentPods::read(&log)?, log.edges());
+    for node in log.agent().ask::<Vec<NodeRow>>(&Request::Nodes)? {
+        let own = node.addresses.iter().map(tartan_model::InterfaceAddress::address);
+        pods.cluster.node_addresses.extend(own.chain(node.calls_pods_from));
+    }
+    let options =
+        Options { seen_clients_only: args.seen_clients_only, whole_namespaces: args.whole_namespaces };
+    let suggester = Suggester::new(&pods.cluster, options);
+    let mut draft = Draft { args, pods: &pods, suggester, needed: Vec::new(), remarks: BTreeSet::new() };
+    draft.check_workload(&edges)?;
+    draft.choose_edges(&edges)?;
+    let policies = draft.write(&edges)?;
+    let reach = log.reach();
+    // Kubernetes stores Calico's kinds in another group.
+    let api_version =
+        if shared.cluster.is_some() { "crd.projectcalico.org/v1" } else { "projectcalico.org/v3" };
+    let yaml =
+        |policy: &Policy| if args.staged { policy.to_staged_yaml(api_version) } else { policy.to_yaml() };
     if shared.output == Output::Json {
-        print(&json(&objects)?)?;
+        print(&json(&parse(policies.iter().map(yaml))?)?)?;
     } else {
-        let documents: String = policies.iter().map(|policy| format!("---\n{}", policy.to_yaml())).collect();
+        let documents: String = policies.iter().map(|policy| format!("---\n{}", yaml(policy))).collect();
         print_text(&format!("# Suggested from {}.\n{documents}", reach.summary()))?;
     }
     reach.print();
     log.warn_of_short_period();
-    warnings.extend(suggester.warnings());
-    warnings.extend(unobserved.iter().map(|name| {
-        format!("{name} gets no policy, because the flow log of one of its nodes or networks was not read")
-    }));
-    warnings.iter().for_each(|warning| say(format_args!("warning: {warning}")));
-    let is_safe = if objects.is_empty() {
+    let Draft { suggester, needed, mut remarks, .. } = draft;
+    remarks.extend(suggester.warnings().iter().map(|warning| format!("warning: {warning}")));
+    remarks.iter().rev().for_each(|remark| say(format_args!("{remark}")));
+    let is_safe = if policies.is_empty() {
         say(format_args!(
             "note: no policy is suggested; `tartan flows --summary` lists the observed connections"
         ));
         true
     } else {
-        check(&log, &pods, objects, &allowed)?
+        check(&log, &pods, objects_of(&policies)?, &needed)?
     };
     log.require_all().map(|()| if is_safe { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Parses the text that the user gets, so that the checks apply to exactly that.
-pub(crate) fn objects_of(policies: &[Policy]) -> Result<Vec<Object>> {
-    let parse = |policy: &Policy| {
-        object::parse("suggestion", &policy.to_yaml()).context("cannot write a valid policy")
-    };
-    Ok(policies.iter().map(parse).collect::<Result<Vec<_>>>()?.concat())
+/// A suggestion that is being written.
+struct Draft<'a> {
+    args: &'a SuggestArgs,
+    pods: &'a CurrentPods<'a>,
+    suggester: Suggester<'a>,
+    /// The edges that the policies must allow.
+    needed: Vec<&'a Edge>,
+    /// Warnings and notes, each with its prefix.
+    remarks: BTreeSet<String>,
 }
 
-/// Returns the edges that the policies must allow, and warnings about the others that were not denied.
-fn working_edges<'a>(
-    log: &ClusterLog,
-    pods: &CurrentPods,
-    edges: impl Iterator<Item = &'a Edge>,
-) -> Result<(Vec<&'a Edge>, BTreeSet<String>)> {
-    let allowed: Vec<&Edge> = edges.filter(|edge| edge.verdict == Verdict::Allow).collect();
-    let (decisions, _) = pods.evaluate(log.agent(), Vec::new(), &allowed)?;
-    let (mut working, mut warnings) = (Vec::new(), BTreeSet::new());
-    for (edge, now) in allowed.into_iter().zip(decisions) {
-        if now.is_some_and(|now| now.verdict == Verdict::Deny) {
-            warnings.insert(format!("{} is left out, because a policy denies it now", describe(edge)));
-        } else if !edge.is_answered && ProtocolNumber(edge.latest.protocol) == ProtocolNumber::TCP {
-            let (from, to) = (full_name(&edge.source), full_name(&edge.destination));
-            warnings.insert(format!(
-                "TCP ports of {to} that never accepted a connection from {from} are left out"
-            ));
-        } else {
-            working.push(edge);
+/// Returns true if the flags ask for the policy of this party.
+fn is_wanted(args: &SuggestArgs, party: &Party) -> bool {
+    let is_named = |name: &String| party.workload.as_ref() == Some(name) || full_name(party) == *name;
+    party.kind == PartyKind::Pod
+        && args.namespace.as_ref().is_none_or(|name| party.namespace.as_deref() == Some(name.as_str()))
+        && args.workload.as_ref().is_none_or(is_named)
+}
+
+impl<'a> Draft<'a> {
+    /// Fails unless `--workload` names exactly one workload.
+    fn check_workload(&self, edges: &[Edge]) -> Result<(), Usage> {
+        let Some(name) = &self.args.workload else { return Ok(()) };
+        let all =
+            || edges.iter().flat_map(|edge| [&edge.source, &edge.destination]).chain(&self.pods.cluster.pods);
+        let found: BTreeSet<String> =
+            all().filter(|party| is_wanted(self.args, party)).map(full_name).collect();
+        match found.len() {
+            0 => {
+                Err(Usage(format!("there is no workload {name}{}", did_you_mean(name, all().map(full_name)))))
+            }
+            1 => Ok(()),
+            _ => Err(Usage(format!("{name} may be {}; add its namespace", Names::of(&found)))),
         }
     }
-    Ok((working, warnings))
+
+    /// Chooses the edges to allow, and explains why others are left out.
+    fn choose_edges(&mut self, edges: &'a [Edge]) -> Result<()> {
+        let is_concerned =
+            |edge: &&Edge| [&edge.source, &edge.destination].iter().any(|it| is_wanted(self.args, it));
+        let edges: Vec<&Edge> = edges.iter().filter(is_concerned).collect();
+        let (decisions, _) = self.pods.evaluate(Vec::new(), &edges)?;
+        let (mut unnamed, mut blocked, mut silent) = (BTreeSet::new(), BTreeSet::new(), BTreeMap::new());
+        for (edge, now) in edges.into_iter().zip(decisions) {
+            let (ends, is_denied_now) = ([&edge.source, &edge.destination], is_denied(now.as_ref()));
+            let is_attempt = edge.verdict == Verdict::Deny;
+            if edge.is_incidental {
+                let reason = "it was a probe, or conntrack missed its start";
+                self.remarks.extend(
+                    (!is_attempt).then(|| format!("note: left out: {}, because {reason}", describe(edge))),
+                );
+            } else if is_attempt && !self.args.allow_denied {
+                let client =
+                    ends.into_iter().find(|end| end.kind == PartyKind::Pod && !self.pods.pods.is_gone(end));
+                blocked.extend(client.filter(|_| is_denied_now).map(full_name));
+            } else if !is_attempt && !edge.is_needed() {
+                let server = match edge.destination.kind {
+                    PartyKind::Pod => full_name(&edge.destination),
+                    _ => edge.latest.server.ip().to_string(),
+                };
+                let ports: &mut Vec<u16> = silent.entry((full_name(&edge.source), server)).or_default();
+                ports.push(edge.latest.server.port());
+            } else if is_denied_now && !self.args.allow_denied {
+                self.remarks
+                    .insert(format!("warning: left out: {}, because a policy denies it now", describe(edge)));
+            } else if let Some(end) = ends.into_iter().find(|end| !self.suggester.can_name(end)) {
+                unnamed.insert(full_name(end));
+            } else {
+                self.needed.push(edge);
+            }
+        }
+        for ((client, server), ports) in silent {
+            let ports = Names::first(3, ports.iter());
+            self.remarks.insert(format!(
+                "warning: left out: {client} to {server} port {ports}, which never answered"
+            ));
+        }
+        self.list(&unnamed, "warning: left out: the traffic of ", ", because no label identifies them; start such containers with --label app=NAME, or add --whole-namespaces");
+        self.list(
+            &blocked,
+            "note: these workloads have denied connections: ",
+            "; to allow those of one, add --workload NAME --allow-denied",
+        );
+        Ok(())
+    }
+
+    fn write(&mut self, all: &[Edge]) -> Result<Vec<Policy>> {
+        let (args, pods) = (self.args, self.pods);
+        // A policy that is written from a part of a workload's traffic would cut the rest.
+        let is_observed = |party: &Party| !pods.unobserved.contains(&workload_of(party));
+        let (observed, unobserved): (Vec<&Party>, Vec<&Party>) =
+            pods.cluster.pods.iter().filter(|pod| is_wanted(args, pod)).partition(|pod| is_observed(pod));
+        self.remarks.extend(unobserved.iter().map(|pod| {
+            let name = full_name(pod);
+            format!("warning: {name} gets no policy, because the flow log of one of its nodes or networks was not read")
+        }));
+        let busy: BTreeSet<_> =
+            self.needed.iter().flat_map(|it| [&it.source, &it.destination]).map(workload_of).collect();
+        let quiet: Vec<&Party> =
+            observed.iter().copied().filter(|pod| !busy.contains(&workload_of(pod))).collect();
+        let result =
+            if args.default_deny { "; the default deny isolates them" } else { "; they get no policy" };
+        self.list(
+            &quiet.iter().copied().map(full_name).collect(),
+            "warning: these workloads had no traffic: ",
+            result,
+        );
+        let quiet = if args.default_deny { quiet } else { Vec::new() };
+        let mut policies =
+            self.suggester.restrict(&self.needed, &quiet, |it| is_wanted(args, it) && is_observed(it));
+        if args.allow_denied {
+            self.allow_at_peers(&mut policies)?;
+        }
+        let namespaces =
+            |pods: &[&Party]| pods.iter().filter_map(|pod| pod.namespace.clone()).collect::<BTreeSet<_>>();
+        let (incomplete, lookups) =
+            (namespaces(&unobserved), all.iter().filter(|it| it.is_needed()).collect::<Vec<_>>());
+        for namespace in namespaces(&observed).union(&incomplete).filter(|_| args.default_deny) {
+            if incomplete.contains(namespace) {
+                self.remarks.insert(format!(
+                    "warning: {namespace} gets no default deny, because some of its traffic was not read"
+                ));
+            } else {
+                policies.push(self.suggester.default_deny(namespace, &lookups));
+            }
+        }
+        Ok(policies)
+    }
+
+    /// Adds a policy for each peer that still denies a connection. Any other peer must get none, because that would isolate it.
+    fn allow_at_peers(&mut self, policies: &mut Vec<Policy>) -> Result<()> {
+        let (decisions, _) = self.pods.evaluate(objects_of(policies)?, &self.needed)?;
+        for (edge, decision) in self.needed.iter().zip(decisions).filter(|(_, it)| is_denied(it.as_ref())) {
+            let side = if is_wanted(self.args, &edge.source) { Side::Ingress } else { Side::Egress };
+            let is_at_peer = decision.and_then(|it| it.rule).is_some_and(|rule| rule.direction == side);
+            policies.extend(is_at_peer.then(|| self.suggester.allow(edge, side)).flatten());
+        }
+        // An edge is needed twice if it was first denied and later allowed.
+        let mut seen = BTreeSet::new();
+        policies.retain(|policy| seen.insert(policy.to_yaml()));
+        Ok(())
+    }
+
+    fn list(&mut self, names: &BTreeSet<String>, before: &str, after: &str) {
+        if !names.is_empty() {
+            self.remarks.insert(format!("{before}{}{after}", Names::first(MAX_LISTED, names.iter())));
+        }
+    }
+}
+
+fn is_denied(decision: Option<&Decision>) -> bool {
+    decision.is_some_and(|decision| decision.verdict == Verdict::Deny)
+}
+
+/// Parses the text that the user gets, so that the checks apply to exactly that.
+pub(crate) fn objects_of(policies: &[Policy]) -> Result<Vec<Object>> {
+    parse(policies.iter().map(Policy::to_yaml))
+}
+
+fn parse(documents: impl Iterator<Item = String>) -> Result<Vec<Object>> {
+    let parse = |text: String| object::parse("suggestion", &text).context("cannot write a valid policy");
+    Ok(documents.map(parse).collect::<Result<Vec<_>>>()?.concat())
 }
 
 fn describe(edge: &Edge) -> String {
@@ -98,12 +237,10 @@ fn describe(edge: &Edge) -> String {
 }
 
 /// Reports what the policies would change. Returns false if they would deny an observed or an established connection.
-fn check(log: &ClusterLog, pods: &CurrentPods, objects: Vec<Object>, edges: &[&Edge]) -> Result<bool> {
-    let variants: Vec<Edge> = edges.iter().copied().flat_map(Edge::by_address).collect();
-    let variants: Vec<&Edge> = variants.iter().collect();
-    let (decisions, _) = pods.evaluate(log.agent(), objects.clone(), &variants)?;
+fn check(log: &ClusterLog, pods: &CurrentPods<'_>, objects: Vec<Object>, edges: &[&Edge]) -> Result<bool> {
+    let (decisions, _) = pods.evaluate(objects.clone(), edges)?;
     let with_verdict = |verdict| -> BTreeSet<String> {
-        let all = variants.iter().zip(&decisions);
+        let all = edges.iter().zip(&decisions);
         let found = all.filter(|(_, decision)| decision.as_ref().is_some_and(|it| it.verdict == verdict));
         found.map(|(edge, _)| describe(edge)).collect()
     };
@@ -113,18 +250,16 @@ fn check(log: &ClusterLog, pods: &CurrentPods, objects: Vec<Object>, edges: &[&E
     let total = edges.iter().map(|edge| describe(edge)).collect::<BTreeSet<_>>().len();
     let rest = match total - kept - cut.len() {
         0 => String::new(),
-        unchecked => format!(" ({unchecked} not checked, because their pods are gone or have other labels)"),
+        unchecked => format!(" ({unchecked} not checked, because a pod is unknown)"),
     };
     let count = objects.len();
     say(format_args!(
         "note: the {count} policies allow {kept} of {total} observed workload pairs and ports{rest}"
     ));
     let plan: Plan = log.agent().ask(&Request::Plan { objects })?;
-    let closed = plan.verdicts.iter().filter(|change| change.after == Verdict::Deny).count();
-    let opened = plan.verdicts.len() - closed;
-    say(format_args!(
-        "note: plan: {closed} verdicts change to deny, and {opened} to allow; `tartan plan -f FILE` lists them"
-    ));
+    let observed =
+        if cut.is_empty() { "none of that traffic is denied" } else { "some of that traffic is denied" };
+    say(format_args!("note: plan: {observed}; {}", table::changed_verdicts(&plan)));
     if !plan.connections.is_empty() {
         say(format_args!("warning: plan: {} established connections would be cut", plan.connections.len()));
     }

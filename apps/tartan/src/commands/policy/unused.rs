@@ -11,18 +11,17 @@ use tartan_api::verb::LintRow;
 use tartan_flows::Edge;
 
 use crate::args::UnusedArgs;
-use crate::client::fleet::Fleet;
 use crate::client::target::Shared;
-use crate::commands::flows::{ClusterLog, CurrentPods, NODE_TIMEOUT, sums_of};
+use crate::commands::flows::{ClusterLog, CurrentPods};
 use crate::output::table;
 
 pub(crate) fn run(shared: &Shared, args: &UnusedArgs) -> Result<ExitCode> {
-    let log = ClusterLog::read(&Fleet::new(shared, NODE_TIMEOUT)?, &sums_of(args.since))?;
+    let log = ClusterLog::observed(shared, &args.observed)?;
     let (pods, edges, reach) = (CurrentPods::read(&log)?, log.edges(), log.reach());
     // Policies may have been added or edited since a connection began, so it is evaluated again. Each external address is,
     // because different rules may allow them. The rules that were recorded count too: they cover pods that are gone.
-    let variants: Vec<Edge> = edges.iter().flat_map(Edge::by_address).collect();
-    let (decisions, rules) = pods.evaluate(log.agent(), Vec::new(), &variants.iter().collect::<Vec<_>>())?;
+    let edges: Vec<&Edge> = edges.iter().filter(|edge| !edge.is_incidental).collect();
+    let (decisions, rules) = pods.evaluate(Vec::new(), &edges)?;
     let current = decisions.iter().flatten().flat_map(|decision| &decision.matched);
     let used: BTreeSet<&DirectedRule> = current.chain(edges.iter().flat_map(|edge| &edge.matched)).collect();
     let is_unused = |it: &DirectedRule| {

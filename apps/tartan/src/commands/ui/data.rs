@@ -1,35 +1,75 @@
 //! The data that the page asks for. `apps/tartan/ui/api.js` has the same types.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
-use tartan_api::flows::FlowQuery;
+use tartan_api::flows::{Condition, FlowQuery, Party, PartyKind};
 use tartan_api::rpc::Request;
 use tartan_api::verb::{ConditionRow, PeerRow, Status};
 use tartan_flows::Edge;
+use tartan_flows::filter::{DNS_PORT, add_search};
+use tartan_flows::rows::{EdgeRow, FlowRow};
 use tartan_flows::suggest::full_name;
 use tartan_model::HealthState;
 
 use super::explanation::EdgeExplanation;
 use crate::client::agent::Agent;
 use crate::client::fleet::Fleet;
-use crate::commands::flows::{ClusterLog, EdgeRow, FlowRow, Reach, ServiceNames};
+use crate::commands::flows::{
+    ClusterLog, CurrentPods, Reach, ServiceNames, StagedVerdicts, flow_rows, is_selected,
+};
 
 /// The number of connections in the page's table.
 const TABLE_ROWS: usize = 100;
+/// A client is a hub if it calls at least this many workloads, and most of the cluster's.
+const MIN_HUB_SERVERS: usize = 10;
 
 pub(super) struct Data {
     fleet: Fleet,
     services: Mutex<ServiceNames>,
     /// The latest answer, in which an edge that the user selects is looked up.
     latest: Mutex<Option<Arc<ClusterLog>>>,
+    /// The hubs of the latest answer, which the next query leaves out of the table.
+    hubs: Mutex<BTreeSet<String>>,
+}
+
+/// The page's filters.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Filters {
+    #[serde(flatten)]
+    query: FlowQuery,
+    /// The words of the search field.
+    search: String,
+    /// True to leave the working connections of hubs out of the table.
+    without_hubs: bool,
+    /// The selected edge or box. It narrows the table, but not the map.
+    selection: Option<Selection>,
+}
+
+#[derive(Deserialize)]
+struct Selection {
+    workload: Option<String>,
+    port: Option<u16>,
+    denied: bool,
+}
+
+/// The kinds of traffic that the map hides by default, as long as they work.
+#[derive(Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Routine {
+    Dns,
+    /// A node connects to its own pod, as the kubelet does.
+    Probe,
+    /// The client calls nearly everything, as Prometheus does.
+    Hub,
 }
 
 #[derive(Serialize)]
 pub(super) struct Traffic {
-    /// All edges of the period. The page filters them itself.
+    /// All edges of the period.
     edges: Vec<PageEdge>,
     /// The newest connections that match the filters.
     flows: Vec<FlowRow>,
@@ -40,6 +80,13 @@ pub(super) struct Traffic {
 #[derive(Serialize)]
 struct PageEdge {
     id: String,
+    /// True if the filters select the edge.
+    is_match: bool,
+    /// True if it is a workload without a pod or labels, such as a container of `docker run --rm`; for the client and the server.
+    is_removed: [bool; 2],
+    /// False if staged policies could deny the edge without breaking anything.
+    is_needed: bool,
+    routine: Option<Routine>,
     #[serde(flatten)]
     row: EdgeRow,
 }
@@ -69,39 +116,60 @@ struct Node {
 
 impl Data {
     pub(super) fn new(fleet: Fleet) -> Data {
-        Data { fleet, services: Mutex::default(), latest: Mutex::default() }
+        Data { fleet, services: Mutex::default(), latest: Mutex::default(), hubs: Mutex::default() }
     }
 
-    pub(super) fn traffic(&self, query: FlowQuery) -> Result<Traffic> {
-        let log = Arc::new(ClusterLog::read(
-            &self.fleet,
-            &FlowQuery { limit: TABLE_ROWS, with_sums: true, ..query },
-        )?);
-        *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = Some(log.clone());
-        let (flows, mut services) =
-            (log.flows(), self.services.lock().unwrap_or_else(PoisonError::into_inner));
-        Ok(Traffic {
-            edges: log
-                .edges()
-                .iter()
-                .map(|edge| PageEdge { id: id_of(edge), row: EdgeRow::new(edge) })
-                .collect(),
-            flows: flows
-                .iter()
-                .rev()
-                .take(TABLE_ROWS)
-                .map(|flow| FlowRow::new(flow, &mut services, log.agent()))
-                .collect(),
-            has_more_flows: flows.len() > TABLE_ROWS || log.is_truncated(),
-            reach: log.reach(),
-        })
+    pub(super) fn traffic(&self, filters: Filters) -> Result<Traffic> {
+        let Filters { mut query, search, without_hubs, selection } = filters;
+        add_search(&mut query, &search);
+        let mut of_table = FlowQuery { limit: TABLE_ROWS, with_sums: true, ..query.clone() };
+        if let Some(Selection { workload, port, denied }) = selection {
+            of_table.required.extend(workload.map(Condition::Workload));
+            (of_table.port, of_table.denied) = (port.or(query.port), denied || query.denied);
+        } else if without_hubs {
+            of_table.without_clients = lock(&self.hubs).iter().cloned().collect();
+        }
+        let log = Arc::new(ClusterLog::read(&self.fleet, &of_table)?);
+        *lock(&self.latest) = Some(log.clone());
+        let (edges, mut flows) = (log.edges(), log.flows());
+        let has_more_flows = flows.len() > TABLE_ROWS || log.is_truncated();
+        flows.reverse();
+        flows.truncate(TABLE_ROWS);
+        let (hubs, mut reach) = (hubs(&edges), log.reach());
+        lock(&self.hubs).clone_from(&hubs);
+        let staged = StagedVerdicts::new(&log, &edges, &flows).unwrap_or_else(|error| {
+            reach.warnings.push(format!("cannot evaluate the staged policies: {error:#}"));
+            StagedVerdicts { of_edges: vec![None; edges.len()], of_flows: Vec::new() }
+        });
+        let is_unlabeled = |party: &Party| party.kind == PartyKind::Pod && party.labels.is_empty();
+        let has_unlabeled =
+            edges.iter().any(|edge| is_unlabeled(&edge.source) || is_unlabeled(&edge.destination));
+        let current = has_unlabeled.then(|| CurrentPods::read(&log).ok()).flatten();
+        let is_removed =
+            |party| is_unlabeled(party) && current.as_ref().is_some_and(|it| it.pods.is_gone(party));
+        // The map hides routine traffic itself, so that it can count it.
+        let of_map = FlowQuery { without_dns: false, without_node_probes: false, ..query };
+        let page_edge = |(edge, staged): (&Edge, _)| PageEdge {
+            id: id_of(edge),
+            is_match: is_selected(edge, &flows, &of_map),
+            is_removed: [false; 2],
+            is_needed: edge.is_needed(),
+            routine: routine(edge, &hubs),
+            row: EdgeRow::new(edge, staged),
+        };
+        let mut page_edges: Vec<PageEdge> = edges.iter().zip(staged.of_edges).map(page_edge).collect();
+        for (page_edge, edge) in page_edges.iter_mut().zip(&edges) {
+            page_edge.is_removed = [&edge.source, &edge.destination].map(is_removed);
+        }
+        let flows = flow_rows(&log, &flows, &staged.of_flows, &mut lock(&self.services));
+        Ok(Traffic { edges: page_edges, flows, has_more_flows, reach })
     }
 
     pub(super) fn explanation(&self, choice: &EdgeChoice) -> Result<EdgeExplanation> {
         let find = |log: Arc<ClusterLog>| {
             Some((log.edges().into_iter().find(|edge| id_of(edge) == choice.id)?, log))
         };
-        let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let latest = lock(&self.latest).clone();
         // Another tab may have asked for a shorter period since.
         let query = FlowQuery { period_ms: choice.period_ms, with_sums: true, ..FlowQuery::default() };
         let (edge, log) = match latest.and_then(find) {
@@ -137,4 +205,30 @@ fn id_of(edge: &Edge) -> String {
         edge.latest.protocol,
         edge.verdict
     )
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns the workloads that call more than half of the others.
+fn hubs(edges: &[Edge]) -> BTreeSet<String> {
+    let (mut all, mut servers) = (BTreeSet::new(), BTreeMap::<String, BTreeSet<String>>::new());
+    for edge in edges.iter().filter(|it| [it.source.kind, it.destination.kind] == [PartyKind::Pod; 2]) {
+        let [client, server] = [&edge.source, &edge.destination].map(full_name);
+        all.extend([client.clone(), server.clone()]);
+        servers.entry(client).or_default().insert(server);
+    }
+    servers.retain(|_, called| called.len() >= MIN_HUB_SERVERS && 2 * called.len() > all.len());
+    servers.into_keys().collect()
+}
+
+fn routine(edge: &Edge, hubs: &BTreeSet<String>) -> Option<Routine> {
+    if edge.latest.server.port() == DNS_PORT {
+        Some(Routine::Dns)
+    } else if edge.source.kind == PartyKind::Node && !edge.crosses_nodes {
+        Some(Routine::Probe)
+    } else {
+        hubs.contains(&full_name(&edge.source)).then_some(Routine::Hub)
+    }
 }

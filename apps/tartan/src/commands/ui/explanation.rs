@@ -3,8 +3,8 @@
 use anyhow::{Context, Result};
 use serde::Serialize;
 use tartan_api::explain::{Explain, Explanation, Party, Side, Verdict};
-use tartan_flows::Edge;
-use tartan_flows::suggest::{Policy, Suggester};
+use tartan_flows::suggest::{Options, Policy, Suggester};
+use tartan_flows::{Edge, Preview};
 use tartan_model::ProtocolNumber;
 
 use crate::commands::flows::{ClusterLog, CurrentPods};
@@ -21,8 +21,11 @@ pub(super) struct EdgeExplanation {
 impl EdgeExplanation {
     pub(super) fn new(log: &ClusterLog, edge: &Edge) -> Result<EdgeExplanation> {
         let pods = CurrentPods::read(log)?;
-        let key = pods
-            .connection(edge)
+        let mut preview = Preview::new(&pods.pods, &[edge]);
+        preview.remove_stand_ins();
+        let key = *preview
+            .connections
+            .first()
             .context("today's policies cannot be evaluated, because the pods no longer exist")?;
         let protocol = ProtocolNumber(key.protocol);
         let explanation = log.agent().explain(&Explain {
@@ -35,10 +38,9 @@ impl EdgeExplanation {
             icmp: (!protocol.has_ports()).then(|| key.server.port().to_be_bytes().into()),
             http: None,
         })?;
-        let mut suggester = Suggester::new(&pods.cluster);
+        let mut suggester = Suggester::new(&pods.cluster, Options::default());
         let side = explanation.direction.filter(|_| explanation.verdict == Verdict::Deny);
-        let policies =
-            side.map(|side| allowing(log, &pods, &mut suggester, edge, side)).transpose()?.flatten();
+        let policies = side.map(|side| allowing(&pods, &mut suggester, edge, side)).transpose()?.flatten();
         let policy =
             policies.map(|policies| policies.iter().map(Policy::to_yaml).collect::<Vec<_>>().join("---\n"));
         Ok(EdgeExplanation { explanation, policy, warnings: suggester.warnings().into_iter().collect() })
@@ -48,8 +50,7 @@ impl EdgeExplanation {
 /// Adds a policy at the end that denies the connection, and then at the other if that denies it too. Returns `None` if the
 /// connection stays denied.
 fn allowing(
-    log: &ClusterLog,
-    pods: &CurrentPods,
+    pods: &CurrentPods<'_>,
     suggester: &mut Suggester<'_>,
     edge: &Edge,
     first: Side,
@@ -59,7 +60,7 @@ fn allowing(
     for side in [Side::Egress, Side::Ingress].into_iter().skip_while(|side| *side != first) {
         let Some(policy) = suggester.allow(edge, side) else { break };
         policies.push(policy);
-        match pods.evaluate(log.agent(), objects_of(&policies)?, &[edge])?.0.pop().flatten() {
+        match pods.evaluate(objects_of(&policies)?, &[edge])?.0.pop().flatten() {
             Some(decision) if decision.verdict == Verdict::Allow => return Ok(Some(policies)),
             Some(decision) if decision.rule.as_ref().is_some_and(|rule| rule.direction != side) => {}
             _ => break,

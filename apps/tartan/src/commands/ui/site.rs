@@ -19,7 +19,7 @@ macro_rules! files {
 
 const INDEX: &str = include_str!("../../../ui/index.html");
 const REDIRECT: &str = r#"<!doctype html><meta http-equiv="refresh" content="0; url=/?token={token}">"#;
-const FILES: [(&str, &str); 15] = files![
+const FILES: [(&str, &str); 16] = files![
     "api.js",
     "details.js",
     "dom.js",
@@ -34,6 +34,7 @@ const FILES: [(&str, &str); 15] = files![
     "nodes.js",
     "poller.js",
     "routes.js",
+    "sizes.js",
     "style.css"
 ];
 

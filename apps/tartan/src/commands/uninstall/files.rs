@@ -24,7 +24,7 @@ const MAX_CONFIG: u64 = 1 << 20;
 /// How often a folder is emptied that others write to.
 const TRIES: usize = 10;
 /// What the agent keeps in its state folder, beside databases.
-const STATE: [&str; 20] = [
+const STATE: [&str; 22] = [
     "docker-resolvers",
     "docker-resolvers.new",
     "node.json",
@@ -45,6 +45,8 @@ const STATE: [&str; 20] = [
     "mesh.key.new",
     "mesh.new",
     "tartand.lock",
+    "flows.json",
+    "flows.json.new",
 ];
 /// Its databases: the records of its pods, and its part of a mesh.
 const RECORDS: [&str; 2] = ["records.db", "mesh.db"];

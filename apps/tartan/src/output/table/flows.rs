@@ -2,11 +2,13 @@
 
 use std::net::SocketAddr;
 
-use tartan_api::flows::PartyKind;
+use tartan_api::flows::{Outcome, PartyKind};
+use tartan_flows::rows::{DecisionRow, EdgeRow, EndRow, FlowRow, RowVerdict};
 use tartan_flows::suggest::full_name;
 
-use super::{Rows, clean};
-use crate::commands::flows::{DecisionRow, EdgeRow, EndRow, FlowRow};
+use super::{Layout, clean};
+use crate::commands::flows::Breakage;
+use crate::output::terminal::{Terminal, Tone};
 
 /// The columns of `--follow`, which cannot know the widths in advance.
 const LINE: [(&str, usize); 9] = [
@@ -21,87 +23,197 @@ const LINE: [(&str, usize); 9] = [
     ("POLICY", 0),
 ];
 
-impl Rows for FlowRow {
-    const HEADER: &[&str] = &[
-        "START",
-        "STATE",
-        "SOURCE",
-        "DESTINATION",
-        "PORT",
-        "VERDICT",
-        "SENT",
-        "RECEIVED",
-        "POLICY",
-        "SERVICE",
-        "PATH",
-        "FROM",
-        "TO",
-        "END",
-    ];
-    const BRIEF: &[&str] = &[
-        "START",
-        "SOURCE",
-        "DESTINATION",
-        "PORT",
-        "VERDICT",
-        "POLICY",
-        "SENT",
-        "RECEIVED",
-        "STATE",
-        "SERVICE",
-    ];
-    const PLURAL: &str = "connections";
-    fn cells(&self) -> Vec<String> {
-        let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".into());
-        let (source, destination) = (&self.source, &self.destination.end);
+const FLOW_COLUMNS: [&str; 16] = [
+    "START",
+    "STATE",
+    "SOURCE",
+    "DESTINATION",
+    "PORT",
+    "VERDICT",
+    "SENT",
+    "RECEIVED",
+    "POLICY",
+    "SERVICE",
+    "PATH",
+    "FROM",
+    "TO",
+    "END",
+    "OUTCOME",
+    "STAGED",
+];
+const EDGE_COLUMNS: [&str; 13] = [
+    "SOURCE",
+    "DESTINATION",
+    "PORT",
+    "VERDICT",
+    "CONNECTIONS",
+    "SENT",
+    "RECEIVED",
+    "FIRST",
+    "LAST",
+    "POLICY",
+    "REFUSED",
+    "UNANSWERED",
+    "STAGED",
+];
+/// The number of columns that a pipe gets unless a flag asks for the newer ones.
+const STABLE_COLUMNS: [usize; 2] = [14, 10];
+/// A terminal of this width has room for the bytes and the Service.
+const WIDE_TERMINAL: usize = 120;
+/// The width that a terminal's other columns need beside the two names.
+const OTHER_COLUMNS_WIDTH: usize = 36;
+
+/// Returns true if staged policies would deny traffic that is allowed now.
+pub(crate) fn is_staged_denial(decision: &DecisionRow) -> bool {
+    (decision.verdict, decision.staged_verdict) == (RowVerdict::Allowed, Some(RowVerdict::Denied))
+}
+
+/// Returns the table of connections. On a terminal, each working connection takes one line.
+pub(crate) fn flows(rows: &[FlowRow], has_new_columns: bool) -> String {
+    let Some(terminal) = Terminal::get() else {
+        let count = if has_new_columns { FLOW_COLUMNS.len() } else { STABLE_COLUMNS[0] };
+        return piped(&FLOW_COLUMNS, count, rows.iter().map(flow_cells));
+    };
+    let widest = |of: fn(&FlowRow) -> &EndRow| rows.iter().map(|row| name(of(row)).len()).max().unwrap_or(0);
+    let names_width = widest(|row| &row.source) + widest(|row| &row.destination.end);
+    let name = |end: &EndRow| match (&end.namespace, &end.workload) {
+        (Some(namespace), Some(workload)) if names_width + OTHER_COLUMNS_WIDTH > terminal.width => {
+            format!("{namespace}/{workload}")
+        }
+        _ => name(end),
+    };
+    let cells = |row: &FlowRow| {
+        let failure = row.outcome.filter(|outcome| outcome.is_failure());
         vec![
-            or_dash(self.start.clone()),
-            if self.end.is_some() { "closed" } else { "open" }.into(),
-            name(source),
-            name(destination),
-            port(destination.port, &self.protocol),
-            self.decision.verdict.into(),
-            or_dash(self.bytes_sent.map(bytes)),
-            or_dash(self.bytes_received.map(bytes)),
-            policy(&self.decision),
-            or_dash(self.destination.service.clone()),
-            or_dash(self.path.map(|path| path.to_string())),
-            address(source),
-            address(destination),
-            or_dash(self.end.clone()),
+            or_dash(row.start.clone()),
+            name(&row.source),
+            name(&row.destination.end),
+            port(row.destination.end.port, &row.protocol),
+            failure.map_or(row.decision.verdict.word(), outcome_word).into(),
+            or_dash(row.bytes_sent.map(bytes)),
+            or_dash(row.bytes_received.map(bytes)),
+            or_dash(row.destination.service.clone()),
+            remark(&row.decision, None),
         ]
+    };
+    let header =
+        ["START", "SOURCE", "DESTINATION", "PORT", "RESULT", "SENT", "RECEIVED", "SERVICE", "REMARK"];
+    on_terminal(&header, if terminal.width >= WIDE_TERMINAL { 8 } else { 5 }, rows.iter().map(cells))
+}
+
+/// Returns the table of sums.
+pub(crate) fn edges(rows: &[EdgeRow], has_new_columns: bool) -> String {
+    let Some(terminal) = Terminal::get() else {
+        let count = if has_new_columns { EDGE_COLUMNS.len() } else { STABLE_COLUMNS[1] };
+        return piped(&EDGE_COLUMNS, count, rows.iter().map(edge_cells));
+    };
+    let cells = |row: &EdgeRow| {
+        let mut cells = edge_cells(row);
+        cells.truncate(5);
+        let failed = (row.refused + row.unanswered).to_string();
+        cells.extend([
+            failed,
+            bytes(row.bytes_sent),
+            bytes(row.bytes_received),
+            remark(&row.decision, row.failure.as_ref()),
+        ]);
+        cells
+    };
+    let header =
+        ["SOURCE", "DESTINATION", "PORT", "VERDICT", "COUNT", "FAILED", "SENT", "RECEIVED", "REMARK"];
+    on_terminal(&header, if terminal.width >= WIDE_TERMINAL { 8 } else { 6 }, rows.iter().map(cells))
+}
+
+/// Returns the observed traffic that a change would deny.
+pub(crate) fn breakage(Breakage { rows, checked, .. }: &Breakage) -> String {
+    if rows.is_empty() {
+        return format!("no observed traffic would be denied ({checked} workload pairs and ports checked)\n");
+    }
+    let cells = |row: &EdgeRow| {
+        let [source, destination] = [&row.source, &row.destination].map(full_name);
+        let (port, count) = (port(row.port, &row.protocol), row.connections.to_string());
+        vec![source, destination, port, count, row.last.clone(), rule(&row.decision, "no rule matches")]
+    };
+    let header = ["SOURCE", "DESTINATION", "PORT", "CONNECTIONS", "LAST", "DENIED BY"];
+    let title = Tone::Bad.paint("observed traffic that would be denied:");
+    format!("{title}\n{}", Layout { header: &header, ..Layout::default() }.render(rows.iter().map(cells)))
+}
+
+fn piped(header: &[&str], count: usize, rows: impl ExactSizeIterator<Item = Vec<String>>) -> String {
+    if rows.len() == 0 {
+        return "no connections\n".into();
+    }
+    let header = header.get(..count).unwrap_or(header);
+    Layout { header, ..Layout::default() }.render(rows.map(|cells| cells.into_iter().take(count).collect()))
+}
+
+/// Shows the first `count` columns, and the last one below its row.
+fn on_terminal(header: &[&str], count: usize, rows: impl ExactSizeIterator<Item = Vec<String>>) -> String {
+    if rows.len() == 0 {
+        return "no connections\n".into();
+    }
+    Layout { header, brief: header.get(..count).unwrap_or(header), notes: &["REMARK"] }.render(rows)
+}
+
+/// Explains traffic that does not work, or that staged policies would deny.
+fn remark(decision: &DecisionRow, failure: Option<&String>) -> String {
+    match failure {
+        Some(failure) => failure.clone(),
+        None if decision.verdict == RowVerdict::Denied => rule(decision, "no rule matches"),
+        None if is_staged_denial(decision) => "staged policies would deny this".into(),
+        None => String::new(),
     }
 }
 
-impl Rows for EdgeRow {
-    const HEADER: &[&str] = &[
-        "SOURCE",
-        "DESTINATION",
-        "PORT",
-        "VERDICT",
-        "CONNECTIONS",
-        "SENT",
-        "RECEIVED",
-        "FIRST",
-        "LAST",
-        "POLICY",
-    ];
-    const BRIEF: &[&str] =
-        &["SOURCE", "DESTINATION", "PORT", "VERDICT", "CONNECTIONS", "SENT", "RECEIVED", "POLICY"];
-    const PLURAL: &str = "connections";
-    fn cells(&self) -> Vec<String> {
-        vec![
-            full_name(&self.source),
-            full_name(&self.destination),
-            port(self.port, &self.protocol),
-            self.decision.verdict.into(),
-            self.connections.to_string(),
-            bytes(self.bytes_sent),
-            bytes(self.bytes_received),
-            self.first.clone(),
-            self.last.clone(),
-            policy(&self.decision),
-        ]
+fn flow_cells(row: &FlowRow) -> Vec<String> {
+    let (source, destination) = (&row.source, &row.destination.end);
+    vec![
+        or_dash(row.start.clone()),
+        if row.end.is_some() { "closed" } else { "open" }.into(),
+        name(source),
+        name(destination),
+        port(destination.port, &row.protocol),
+        row.decision.verdict.word().into(),
+        or_dash(row.bytes_sent.map(bytes)),
+        or_dash(row.bytes_received.map(bytes)),
+        rule(&row.decision, "by default"),
+        or_dash(row.destination.service.clone()),
+        or_dash(row.path.map(|path| path.to_string())),
+        address(source),
+        address(destination),
+        or_dash(row.end.clone()),
+        row.outcome.map_or("-", outcome_word).into(),
+        row.decision.staged_verdict.map_or("-", RowVerdict::word).into(),
+    ]
+}
+
+fn edge_cells(row: &EdgeRow) -> Vec<String> {
+    vec![
+        full_name(&row.source),
+        full_name(&row.destination),
+        port(row.port, &row.protocol),
+        row.decision.verdict.word().into(),
+        row.connections.to_string(),
+        bytes(row.bytes_sent),
+        bytes(row.bytes_received),
+        row.first.clone(),
+        row.last.clone(),
+        rule(&row.decision, "by default"),
+        row.refused.to_string(),
+        row.unanswered.to_string(),
+        row.decision.staged_verdict.map_or("-", RowVerdict::word).into(),
+    ]
+}
+
+fn or_dash(text: Option<String>) -> String {
+    text.unwrap_or_else(|| "-".into())
+}
+
+fn outcome_word(outcome: Outcome) -> &'static str {
+    match outcome {
+        Outcome::Established => "established",
+        Outcome::Refused => "refused",
+        Outcome::Unanswered => "unanswered",
     }
 }
 
@@ -112,7 +224,13 @@ pub(crate) fn flow_header() -> String {
 
 /// Returns a connection's line for `--follow`.
 pub(crate) fn flow_line(row: &FlowRow) -> String {
-    line(row.cells())
+    let mut cells = flow_cells(row);
+    if Terminal::get().is_some()
+        && let Some((verdict, failure)) = cells.get_mut(5).zip(row.outcome.filter(|it| it.is_failure()))
+    {
+        *verdict = outcome_word(failure).into();
+    }
+    line(cells)
 }
 
 fn line(cells: impl IntoIterator<Item = String>) -> String {
@@ -137,10 +255,11 @@ fn port(port: Option<u16>, protocol: &str) -> String {
     port.map_or_else(|| protocol.into(), |port| format!("{port}/{protocol}"))
 }
 
-fn policy(decision: &DecisionRow) -> String {
+/// Names the deciding policy and its rule. `otherwise` stands for the rule if none matched.
+fn rule(decision: &DecisionRow, otherwise: &str) -> String {
     match (&decision.policy, decision.rule) {
         (Some(policy), Some(rule)) => format!("{policy}, rule {rule}"),
-        (Some(policy), None) => format!("{policy}, by default"),
+        (Some(policy), None) => format!("{policy}, {otherwise}"),
         (None, _) => "-".into(),
     }
 }

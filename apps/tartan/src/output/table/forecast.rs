@@ -44,6 +44,15 @@ pub(super) fn connections(plan: &Plan) -> String {
     text
 }
 
+/// Summarizes the changed verdicts in one line, without its end.
+pub(crate) fn changed_verdicts(plan: &Plan) -> String {
+    let denied = plan.verdicts.iter().filter(|change| change.after == Verdict::Deny).count();
+    format!(
+        "of all possible connections, {denied} kinds change to deny and {} to allow",
+        plan.verdicts.len() - denied
+    )
+}
+
 /// One row for all protocols of the same ends. There is a column about requests only if a change is about some.
 fn verdicts(changes: &[&VerdictChange]) -> String {
     let mut rows: Vec<(Vec<String>, ByProtocol<'_>)> = Vec::new();

@@ -170,7 +170,8 @@ fn tone(name: &str, cell: &str) -> Option<Tone> {
     match cell {
         "\u{2713}" => Some(Tone::Good),
         "\u{2717}" => Some(Tone::Bad),
-        "denied" if name == "VERDICT" => Some(Tone::Bad),
+        "denied" if ["VERDICT", "RESULT"].contains(&name) => Some(Tone::Bad),
+        "refused" | "unanswered" if name == "RESULT" => Some(Tone::Warning),
         "warning" if name == cell || name == "CHECK" => Some(Tone::Warning),
         "healthy" | "reachable" | "yes" | "alive" | "Established" if is_state => Some(Tone::Good),
         "degraded" | "unknown" | "suspect" | "large packets lost" if is_state => Some(Tone::Warning),

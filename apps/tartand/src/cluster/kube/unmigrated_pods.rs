@@ -40,6 +40,7 @@ impl AttachedPod {
             labels: details.labels,
             ports: details.ports.into(),
             service_account: details.service_account,
+            unhealthy: false,
             names: Vec::new(),
             mac: None,
             since_ms: 0,

@@ -75,6 +75,9 @@ pub(super) struct Container {
     names: Option<Vec<String>>,
     pub(super) labels: Option<BTreeMap<String, String>>,
     state: String,
+    /// A text such as `Up 2 minutes (unhealthy)`.
+    #[serde(default)]
+    status: String,
     network_settings: Option<Settings>,
 }
 
@@ -256,6 +259,11 @@ impl Container {
 
     pub(super) fn is_running(&self) -> bool {
         ["running", "paused"].contains(&self.state.as_str())
+    }
+
+    /// Returns true if the container has a health check that has failed, or has not passed yet.
+    pub(super) fn is_unhealthy(&self) -> bool {
+        ["(unhealthy)", "(health: starting)"].iter().any(|health| self.status.ends_with(health))
     }
 
     /// Returns true if the container has exited, or was never started.

@@ -33,7 +33,7 @@ use crate::reply::error_chain;
 /// The query, decoded, is `filters={"type":["container","network"]}`.
 const EVENTS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%7D";
 /// The event actions that can affect a container's interfaces.
-const ACTIONS: [&str; 6] = ["start", "die", "destroy", "connect", "disconnect", "rename"];
+const ACTIONS: [&str; 7] = ["start", "die", "destroy", "connect", "disconnect", "rename", "health_status"];
 /// Interval between two checks of whether Docker is running.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay after an event, so that Docker's API reflects the change before it is read.
@@ -205,6 +205,8 @@ impl Watcher {
     /// Returns true if the event is relevant and the last comparison did not cover it. In that case, records its time.
     fn is_new_event(&mut self, event: &Value) -> bool {
         let action = event.get("Action").and_then(Value::as_str).unwrap_or_default();
+        // Some actions have details after a colon.
+        let action = action.split(':').next().unwrap_or_default();
         let time = event.get("timeNano").and_then(Value::as_u64);
         if !ACTIONS.contains(&action) || time.is_some_and(|time| is_handled(time, self.handled_until)) {
             return false;
@@ -267,6 +269,12 @@ impl Watcher {
             let id = held.get(&interface.key.interface).copied().unwrap_or_default();
             let container = containers.iter().find(|container| container.id == id);
             if let Some(container) = container.filter(|container| container.is_running()) {
+                let is_unhealthy = container.is_unhealthy();
+                if interface.is_unhealthy != is_unhealthy {
+                    self.shared
+                        .inbox
+                        .put(Event::Pod(PodRequest::Health { key: interface.key.clone(), is_unhealthy }));
+                }
                 // An error for one container does not stop the others from being processed.
                 described = described.and(self.describe(interface, container));
             }

@@ -25,8 +25,10 @@ pub(super) fn explanation(world: &World, trace: &Trace) -> Explanation {
                 before += &format!("Service {name} forwards to port {port} of {backends}: ")
             }
             Finding::Sample { denied, count } => {
+                let denied =
+                    if *denied == 0 { "all are allowed".into() } else { format!("{denied} are denied") };
                 before += &format!(
-                    "several interfaces have these names, and {denied} of {count} connections between them are denied; for example: "
+                    "these names stand for {count} pairs of containers, and {denied}; for example: "
                 );
             }
             Finding::HostPort(port) => {

@@ -1,0 +1,190 @@
+//! `tartan policy promote`: replaces the staged policies by enforced ones.
+
+use std::process::ExitCode;
+
+use anyhow::{Context, Result, bail};
+use serde_json::{Value, json};
+use tartan_api::rpc::Request;
+use tartan_api::verb::Applied;
+use tartan_objects::object::{self, Object, ObjectKind, PolicyObjectKind};
+
+use crate::args::PromoteArgs;
+use crate::client::agent::{Agent, is_not_found};
+use crate::client::fleet::agent;
+use crate::client::kubectl::{Kubectl, text};
+use crate::client::target::Shared;
+use crate::commands::flows::Breakage;
+use crate::output::{say, table};
+
+/// Each staged kind, with the kind that enforces it.
+const KINDS: [(PolicyObjectKind, ObjectKind); 3] = [
+    (PolicyObjectKind::StagedKubernetesNetworkPolicy, ObjectKind::NetworkPolicy),
+    (PolicyObjectKind::StagedNetworkPolicy, ObjectKind::Policy(PolicyObjectKind::CalicoNetworkPolicy)),
+    (PolicyObjectKind::StagedGlobalNetworkPolicy, ObjectKind::Policy(PolicyObjectKind::GlobalNetworkPolicy)),
+];
+
+pub(crate) fn is_staged(kind: ObjectKind) -> bool {
+    KINDS.iter().any(|(staged, _)| kind == ObjectKind::Policy(*staged))
+}
+
+/// Where the policies are stored.
+enum Store<'a> {
+    Agent(Agent),
+    Kubernetes(&'a Kubectl),
+}
+
+/// An object as JSON, with its kind.
+type Document = (ObjectKind, Value);
+
+/// The writes that promote staged policies.
+#[derive(Default)]
+struct Promotion {
+    /// The policies for some pods. They come first, so that no pod is isolated before its traffic is allowed.
+    specific: Vec<Document>,
+    /// The policies for all pods, such as a default deny.
+    general: Vec<Document>,
+    /// The enforced policies that are staged for deletion.
+    deleted: Vec<Document>,
+    staged: Vec<Document>,
+}
+
+pub(crate) fn run(shared: &Shared, args: &PromoteArgs) -> Result<ExitCode> {
+    let store = match &shared.cluster {
+        Some(cluster) => Store::Kubernetes(cluster),
+        None => Store::Agent(agent(shared)?),
+    };
+    let promotion = Promotion::read(&store)?;
+    if promotion.staged.is_empty() {
+        bail!("there are no staged policies; `tartan policy suggest --staged` writes some");
+    }
+    if !args.force {
+        let breakage = Breakage::find(shared, &args.observed, Vec::new(), true)
+            .and_then(|found| found.context("the agents have not received the staged policies yet"))
+            .context("cannot check the staged policies; --force skips the check")?;
+        breakage.print_notes();
+        if !breakage.rows.is_empty() {
+            shared
+                .show(&json!({"promoted": [], "observed": breakage.rows}), || table::breakage(&breakage))?;
+            bail!("nothing was changed; correct the staged policies, or add --force");
+        }
+        breakage.require_complete().context("nothing was changed")?;
+    }
+    let Promotion { specific, general, deleted, staged } = &promotion;
+    let write = || {
+        [specific, general].into_iter().try_for_each(|policies| store.apply(policies))?;
+        [deleted, staged].into_iter().try_for_each(|policies| store.delete(policies))
+    };
+    write().context("the promotion is incomplete; run the command again")?;
+    let describe = |(kind, policy): &Document| format!("{kind} {}", full_name(policy));
+    let [promoted, deleted]: [Vec<String>; 2] =
+        [specific.iter().chain(general).map(describe).collect(), deleted.iter().map(describe).collect()];
+    shared.show(&json!({"promoted": promoted, "deleted": deleted, "observed": []}), || {
+        let enforced = promoted.iter().map(|name| format!("{name} enforced\n"));
+        enforced.chain(deleted.iter().map(|name| format!("{name} deleted\n"))).collect()
+    })?;
+    say(format_args!("note: `tartan flows --denied --since 5m` lists what is denied now"));
+    Ok(ExitCode::SUCCESS)
+}
+
+impl Promotion {
+    fn read(store: &Store<'_>) -> Result<Promotion> {
+        let mut promotion = Promotion::default();
+        for (staged_kind, kind) in KINDS.map(|(staged, kind)| (ObjectKind::Policy(staged), kind)) {
+            for staged in store.list(staged_kind)? {
+                let enforced = enforced(kind, &staged);
+                let is_general = text(&staged, "/spec/selector").is_none_or(|it| ["", "all()"].contains(&it))
+                    && staged.pointer("/spec/podSelector").is_none_or(is_blank);
+                match text(&staged, "/spec/stagedAction").unwrap_or("Set") {
+                    "Set" if is_general => promotion.general.push((kind, enforced)),
+                    "Set" => promotion.specific.push((kind, enforced)),
+                    "Delete" => promotion.deleted.push((kind, enforced)),
+                    _ => continue,
+                }
+                promotion.staged.push((staged_kind, staged));
+            }
+        }
+        Ok(promotion)
+    }
+}
+
+/// Returns true if a value contains no text.
+fn is_blank(value: &Value) -> bool {
+    match value {
+        Value::Object(fields) => fields.values().all(is_blank),
+        Value::Array(items) => items.iter().all(is_blank),
+        other => other.is_null(),
+    }
+}
+
+/// Returns the enforced form of a staged policy, without the metadata that belongs to the stored object.
+fn enforced(kind: ObjectKind, staged: &Value) -> Value {
+    let object_at =
+        |pointer: &str| staged.pointer(pointer).and_then(Value::as_object).cloned().unwrap_or_default();
+    let (mut metadata, mut spec) = (object_at("/metadata"), object_at("/spec"));
+    metadata.retain(|key, _| ["name", "namespace", "labels", "annotations"].contains(&key.as_str()));
+    if let Some(annotations) = metadata.get_mut("annotations").and_then(Value::as_object_mut) {
+        annotations.remove("kubectl.kubernetes.io/last-applied-configuration");
+    }
+    spec.remove("stagedAction");
+    // Calico's policies keep their group, which is `crd.projectcalico.org` in Kubernetes.
+    let api_version = text(staged, "/apiVersion").filter(|_| kind != ObjectKind::NetworkPolicy);
+    json!({"apiVersion": api_version.unwrap_or(kind.api_version()), "kind": kind.name(), "metadata": metadata, "spec": spec})
+}
+
+fn full_name(policy: &Value) -> String {
+    let name = text(policy, "/metadata/name").unwrap_or_default();
+    text(policy, "/metadata/namespace").map_or_else(|| name.into(), |namespace| format!("{namespace}/{name}"))
+}
+
+impl Store<'_> {
+    fn list(&self, kind: ObjectKind) -> Result<Vec<Value>> {
+        match self {
+            Store::Agent(agent) => agent.ask(&Request::Get { kind, name: None }),
+            Store::Kubernetes(kubectl) => {
+                let resource = format!("{}.crd.projectcalico.org", kind.name().to_lowercase());
+                match kubectl.list(&[&resource, "--all-namespaces"]) {
+                    Err(failure) if failure.message.contains("doesn't have a resource type") => {
+                        Ok(Vec::new())
+                    }
+                    listed => Ok(listed?),
+                }
+            }
+        }
+    }
+
+    /// Writes policies, so that every node enforces them before any later ones. Kubernetes keeps the order within each kind.
+    fn apply(&self, policies: &[Document]) -> Result<()> {
+        match self {
+            _ if policies.is_empty() => Ok(()),
+            Store::Agent(agent) => {
+                let parse = |(_, policy): &Document| object::parse(&full_name(policy), &policy.to_string());
+                let objects: Vec<Vec<Object>> = policies.iter().map(parse).collect::<Result<_, _>>()?;
+                agent.ask::<Vec<Applied>>(&Request::Apply { objects: objects.concat() })?;
+                agent.wait_for_all()
+            }
+            Store::Kubernetes(kubectl) => {
+                Ok(kubectl.run(&["apply", "--filename=-"], &as_list(policies)).map(drop)?)
+            }
+        }
+    }
+
+    fn delete(&self, policies: &[Document]) -> Result<()> {
+        match self {
+            _ if policies.is_empty() => Ok(()),
+            Store::Agent(agent) => policies.iter().try_for_each(|(kind, policy)| {
+                match agent.ask::<Applied>(&Request::Delete { kind: *kind, name: full_name(policy) }) {
+                    Err(error) if !is_not_found(&error) => Err(error),
+                    _ => Ok(()),
+                }
+            }),
+            Store::Kubernetes(kubectl) => Ok(kubectl
+                .run(&["delete", "--ignore-not-found", "--filename=-"], &as_list(policies))
+                .map(drop)?),
+        }
+    }
+}
+
+fn as_list(policies: &[Document]) -> Vec<u8> {
+    let items: Vec<&Value> = policies.iter().map(|(_, policy)| policy).collect();
+    json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string().into_bytes()
+}

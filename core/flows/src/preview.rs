@@ -1,0 +1,256 @@
+//! Prepares observed traffic for evaluation with today's policies, or with proposed ones.
+//!
+//! Policies apply to addresses, and those of an edge may belong to other pods by now. So each workload is represented by one of its
+//! current pods. If it has none, an assumed pod gets the labels that the log has recorded.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use tartan_api::explain::Verdict;
+use tartan_api::flows::{ConnectionKey, Decision, Party, PartyKind, StandIn};
+use tartan_api::verb::ClusterEndpointRow;
+use tartan_model::Cidr;
+
+use crate::{Edge, workload_name};
+
+type WorkloadKey = (Option<String>, Option<String>);
+
+/// The pods that exist now.
+#[derive(Debug, Clone, Default)]
+pub struct Pods {
+    /// Each pod's interface, with all its labels.
+    by_workload: BTreeMap<WorkloadKey, Vec<(Party, Vec<IpAddr>)>>,
+    used: BTreeSet<IpAddr>,
+    pools: Vec<Cidr>,
+}
+
+impl Pods {
+    pub fn new(rows: Vec<ClusterEndpointRow>, pools: Vec<Cidr>) -> Pods {
+        let mut pods = Pods { pools, ..Pods::default() };
+        for row in rows {
+            let party = Party {
+                kind: PartyKind::Pod,
+                namespace: Some(row.pod.namespace.to_string()),
+                pod: Some(row.pod.name.to_string()),
+                workload: Some(workload_name(row.pod.name.as_str(), &row.labels)),
+                node: Some(row.node),
+                labels: row.labels,
+            };
+            pods.used.extend(&row.addresses);
+            pods.by_workload.entry(key(&party)).or_default().push((party, row.addresses));
+        }
+        pods
+    }
+
+    /// Returns each pod's interface with its addresses.
+    pub fn all(&self) -> impl Iterator<Item = &(Party, Vec<IpAddr>)> {
+        self.by_workload.values().flatten()
+    }
+
+    /// Returns true if the party is a workload that has no pod now.
+    pub fn is_gone(&self, party: &Party) -> bool {
+        party.kind == PartyKind::Pod && !self.by_workload.contains_key(&key(party))
+    }
+}
+
+fn key(party: &Party) -> WorkloadKey {
+    (party.namespace.clone(), party.workload.clone())
+}
+
+/// The connections that stand for some edges.
+#[derive(Debug, Clone, Default)]
+pub struct Preview {
+    pub stand_ins: Vec<StandIn>,
+    pub connections: Vec<ConnectionKey>,
+    /// For each connection, the index of its edge. An edge has one for each external address, and none if a pod is unknown.
+    owners: Vec<usize>,
+    edges: usize,
+    /// The position in `stand_ins` of the assumed pods of each workload.
+    assumed: BTreeMap<WorkloadKey, Vec<usize>>,
+    assumed_addresses: BTreeSet<IpAddr>,
+}
+
+impl Preview {
+    pub fn new(pods: &Pods, edges: &[&Edge]) -> Preview {
+        let mut preview = Preview { edges: edges.len(), ..Preview::default() };
+        for (index, edge) in edges.iter().enumerate() {
+            let ConnectionKey { protocol, client, server } = edge.latest;
+            let variant = |other: &IpAddr| match edge.source.kind {
+                PartyKind::Pod => [client, *other],
+                _ => [*other, server.ip()],
+            };
+            let others = edge.addresses.iter().map(variant).filter(|ends| *ends != [client, server.ip()]);
+            for seen in [[client, server.ip()]].into_iter().chain(others) {
+                if let Some([client, address]) = preview.locate(pods, edge, seen) {
+                    let server = SocketAddr::new(address, server.port());
+                    preview.connections.push(ConnectionKey { protocol, client, server });
+                    preview.owners.push(index);
+                }
+            }
+        }
+        preview
+    }
+
+    /// Drops the connections of assumed pods, which older agents cannot evaluate.
+    pub fn remove_stand_ins(&mut self) {
+        let is_real = |key: &ConnectionKey| {
+            ![key.client, key.server.ip()].iter().any(|end| self.assumed_addresses.contains(end))
+        };
+        let all = self.connections.iter().copied().zip(self.owners.iter().copied());
+        (self.connections, self.owners) = all.filter(|(key, _)| is_real(key)).unzip();
+        self.stand_ins.clear();
+    }
+
+    /// Returns the strictest decision for each edge, or `None` if it could not be evaluated.
+    pub fn by_edge(&self, decisions: Vec<Decision>) -> Vec<Option<Decision>> {
+        let mut all: Vec<Option<Decision>> = vec![None; self.edges];
+        for (owner, decision) in self.owners.iter().zip(decisions) {
+            match all.get_mut(*owner) {
+                Some(Some(known)) if known.verdict == Verdict::Deny || decision.verdict == Verdict::Allow => {
+                    known.matched.extend(decision.matched);
+                }
+                Some(slot) => {
+                    let earlier = slot.take().into_iter().flat_map(|known| known.matched);
+                    let matched = earlier.chain(decision.matched.iter().cloned()).collect();
+                    *slot = Some(Decision { matched, ..decision });
+                }
+                None => {}
+            }
+        }
+        all
+    }
+
+    /// Returns the index of each edge with a connection that is allowed `before` and denied `after`, and that denial.
+    pub fn newly_denied(&self, before: &[Decision], after: Vec<Decision>) -> BTreeMap<usize, Decision> {
+        let all = self.owners.iter().zip(before).zip(after);
+        let changed = all.filter(|((_, before), after)| {
+            [before.verdict, after.verdict] == [Verdict::Allow, Verdict::Deny]
+        });
+        changed.map(|((owner, _), after)| (*owner, after)).collect()
+    }
+
+    /// Returns the number of edges that have no connection.
+    pub fn unchecked(&self) -> usize {
+        self.edges - self.owners.iter().collect::<BTreeSet<_>>().len()
+    }
+
+    fn locate(&mut self, pods: &Pods, edge: &Edge, seen: [IpAddr; 2]) -> Option<[IpAddr; 2]> {
+        // The end that is not a pod decides the address family.
+        let is_ipv4 = if edge.source.kind == PartyKind::Pod { seen[1] } else { seen[0] }.is_ipv4();
+        // A node and its own pods are exempt from policies, so a pod must be on the same side as the observed one was.
+        let node = [&edge.source, &edge.destination].into_iter().find(|party| party.kind == PartyKind::Node);
+        let place = node.and_then(|party| party.node.as_deref()).map(|node| (node, !edge.crosses_nodes));
+        let client =
+            self.address(pods, &edge.source, Wanted { seen: seen[0], is_ipv4, place, other_than: None })?;
+        let other_than = (seen[0] != seen[1]).then_some(client);
+        let server =
+            self.address(pods, &edge.destination, Wanted { seen: seen[1], is_ipv4, place, other_than })?;
+        Some([client, server])
+    }
+
+    fn address(&mut self, pods: &Pods, party: &Party, wanted: Wanted<'_>) -> Option<IpAddr> {
+        match party.kind {
+            PartyKind::Pod => {}
+            PartyKind::UnknownPod => return None,
+            PartyKind::Node | PartyKind::Outside => return Some(wanted.seen),
+        }
+        let workload = key(party);
+        let current = pods.by_workload.get(&workload).map(Vec::as_slice).unwrap_or_default();
+        let real = current.iter().flat_map(|(pod, addresses)| addresses.iter().map(move |it| (pod, *it)));
+        let assumed =
+            self.assumed.get(&workload).into_iter().flatten().filter_map(|at| self.stand_ins.get(*at));
+        let fitting =
+            assumed.map(|it| (&it.party, it.address)).chain(real).filter(|(pod, it)| wanted.fits(pod, *it));
+        if let Some((_, address)) = fitting.max_by_key(|(_, address)| *address == wanted.seen) {
+            return Some(address);
+        }
+        let address = self.free_address(pods, &wanted)?;
+        let labels = current.first().map_or(&party.labels, |(pod, _)| &pod.labels).clone();
+        let node = wanted.place.filter(|(_, is_there)| *is_there).map(|(node, _)| node.into());
+        self.assumed.entry(workload).or_default().push(self.stand_ins.len());
+        self.assumed_addresses.insert(address);
+        self.stand_ins.push(StandIn { address, party: Party { labels, node, ..party.clone() } });
+        Some(address)
+    }
+
+    /// Prefers the observed address, because rules may name its range. Otherwise searches from the end of a pool.
+    fn free_address(&self, pods: &Pods, wanted: &Wanted<'_>) -> Option<IpAddr> {
+        let mut pools: Vec<&Cidr> =
+            pods.pools.iter().filter(|it| it.first().is_ipv4() == wanted.is_ipv4).collect();
+        pools.sort_by_key(|pool| !pool.contains(wanted.seen));
+        let seen = pools.first().filter(|pool| pool.contains(wanted.seen)).map(|_| wanted.seen);
+        let others = pools.iter().flat_map(|pool| (0..pool.size()).rev().filter_map(|at| pool.nth(at)));
+        seen.into_iter()
+            .chain(others)
+            .find(|it| !pods.used.contains(it) && !self.assumed_addresses.contains(it))
+    }
+}
+
+/// The requirements for the pod that represents one end of an edge.
+#[derive(Clone, Copy)]
+struct Wanted<'a> {
+    seen: IpAddr,
+    is_ipv4: bool,
+    /// A node, and whether the pod must be on it or on another one.
+    place: Option<(&'a str, bool)>,
+    /// The client's address. A pod always reaches itself, so it cannot represent both ends.
+    other_than: Option<IpAddr>,
+}
+
+impl Wanted<'_> {
+    fn fits(&self, pod: &Party, address: IpAddr) -> bool {
+        address.is_ipv4() == self.is_ipv4
+            && Some(address) != self.other_than
+            && self.place.is_none_or(|(node, is_there)| (pod.node.as_deref() == Some(node)) == is_there)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::fixtures::{connection, description, report};
+    use crate::merge_sums;
+
+    fn pods(all: &[(&str, &str, &str)]) -> Pods {
+        let row = |(app, node, address): &(&str, &str, &str)| {
+            let row = json!({
+                "pod": format!("shop/{app}-{node}"), "node": node, "network": "default", "addresses": [address],
+                "labels": {"app": app}, "container": "c", "interface": "eth0",
+            });
+            serde_json::from_value(row).unwrap()
+        };
+        Pods::new(all.iter().map(row).collect(), vec!["10.0.0.0/16".parse().unwrap()])
+    }
+
+    fn edge(client: &str, server: &str) -> Edge {
+        merge_sums(&[report("n1", &[(connection(40_000, 80, 0), description(client, server))])]).remove(0)
+    }
+
+    fn ends(preview: &Preview) -> [String; 2] {
+        [preview.connections[0].client, preview.connections[0].server.ip()].map(|it| it.to_string())
+    }
+
+    #[test]
+    fn a_finished_job_is_not_mistaken_for_the_pod_that_has_its_address() {
+        let pods = pods(&[("web", "n1", "10.0.1.2"), ("db", "n2", "10.0.2.9")]);
+        let preview = Preview::new(&pods, &[&edge("job", "db")]);
+        assert_eq!(ends(&preview), ["10.0.255.255", "10.0.2.9"]);
+        assert_eq!(preview.stand_ins[0].party.labels["app"], "job");
+    }
+
+    #[test]
+    fn replicas_that_call_each_other_are_two_pods() {
+        let preview = Preview::new(&pods(&[("db", "n1", "10.0.1.2")]), &[&edge("db", "db")]);
+        assert_eq!(ends(&preview), ["10.0.1.2", "10.0.2.2"]);
+    }
+
+    #[test]
+    fn a_probe_of_the_kubelet_stays_on_its_node() {
+        let pods = pods(&[("dns", "n1", "10.0.1.7"), ("dns", "n2", "10.0.2.7"), ("dns", "n3", "10.0.3.7")]);
+        let source = Party { kind: PartyKind::Node, node: Some("n2".into()), ..Party::default() };
+        let probe = Edge { source, crosses_nodes: false, ..edge("a", "dns") };
+        assert_eq!(ends(&Preview::new(&pods, &[&probe]))[1], "10.0.2.7");
+    }
+}

@@ -1,0 +1,214 @@
+//! The JSON of `tartan flows` and of exported records. Field names are stable, and a field that is not known is null.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, SystemTime};
+
+use serde::{Deserialize, Serialize};
+use tartan_api::explain::{Side, Verdict};
+use tartan_api::flows::{DirectedRule, Outcome, Party, PartyKind};
+use tartan_model::{Path, ProtocolNumber};
+
+use crate::{Edge, Flow, FlowEnd};
+
+/// The end of the year 9999, which is the latest time that RFC 3339 can express.
+const LATEST_MS: u64 = 253_402_300_799_000;
+
+/// Formats milliseconds since 1970 as RFC 3339.
+pub fn time(millis: u64) -> String {
+    humantime::format_rfc3339_millis(SystemTime::UNIX_EPOCH + Duration::from_millis(millis.min(LATEST_MS)))
+        .to_string()
+}
+
+/// A [`Verdict`] as the rows write it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum RowVerdict {
+    Allowed,
+    Denied,
+}
+
+impl RowVerdict {
+    pub fn of(verdict: Verdict) -> RowVerdict {
+        if verdict == Verdict::Deny { RowVerdict::Denied } else { RowVerdict::Allowed }
+    }
+
+    pub fn word(self) -> &'static str {
+        if self == RowVerdict::Denied { "denied" } else { "allowed" }
+    }
+}
+
+/// A connection.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FlowRow {
+    /// The same in each row of one connection.
+    #[serde(default)]
+    pub id: String,
+    pub start: Option<String>,
+    pub end: Option<String>,
+    pub protocol: String,
+    pub source: EndRow,
+    pub destination: DestinationRow,
+    #[serde(flatten)]
+    pub decision: DecisionRow,
+    /// False if a policy may have decided, although `policy` is null.
+    pub policy_known: bool,
+    pub bytes_sent: Option<u64>,
+    pub bytes_received: Option<u64>,
+    pub path: Option<Path>,
+    pub outcome: Option<Outcome>,
+    /// True for a probe of `tartan explain`, and if conntrack has probably swapped the ends.
+    #[serde(default)]
+    pub incidental: bool,
+}
+
+/// One end of a connection.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EndRow {
+    pub address: IpAddr,
+    pub port: Option<u16>,
+    pub namespace: Option<String>,
+    pub pod: Option<String>,
+    pub workload: Option<String>,
+    pub node: Option<String>,
+    pub kind: PartyKind,
+    #[serde(default)]
+    pub labels: BTreeMap<String, String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DestinationRow {
+    #[serde(flatten)]
+    pub end: EndRow,
+    /// `NAMESPACE/NAME`, or the address and port that the client connected to if no known Service has them.
+    pub service: Option<String>,
+}
+
+/// The verdict, and the rule that decided it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DecisionRow {
+    pub verdict: RowVerdict,
+    /// `[NAMESPACE/]NAME`.
+    pub policy: Option<String>,
+    pub policy_kind: Option<String>,
+    pub direction: Option<Side>,
+    /// The index among the policy's rules of that direction. Null if the connection is denied because no rule allows it.
+    pub rule: Option<usize>,
+    /// The verdict if the staged policies were enforced. Null if there are none, or if a pod is unknown.
+    pub staged_verdict: Option<RowVerdict>,
+}
+
+impl DecisionRow {
+    pub fn new(verdict: Verdict, rule: Option<&DirectedRule>, staged: Option<Verdict>) -> DecisionRow {
+        let name = |DirectedRule { rule, .. }: &DirectedRule| match &rule.namespace {
+            Some(namespace) => format!("{namespace}/{}", rule.name),
+            None => rule.name.to_string(),
+        };
+        DecisionRow {
+            verdict: RowVerdict::of(verdict),
+            staged_verdict: staged.map(RowVerdict::of),
+            policy: rule.map(name),
+            policy_kind: rule.map(|it| it.rule.kind.clone()),
+            direction: rule.map(|it| it.direction),
+            rule: rule.and_then(|it| it.rule.index),
+        }
+    }
+}
+
+impl FlowRow {
+    /// `service_name` names the address that the client connected to, if that is not the server's own.
+    pub fn new(
+        flow: &Flow<'_>,
+        staged: Option<Verdict>,
+        service_name: impl FnOnce(SocketAddr) -> String,
+    ) -> FlowRow {
+        let protocol = ProtocolNumber(flow.protocol);
+        let end = |FlowEnd { address, party }: FlowEnd<'_>| EndRow {
+            address: address.ip(),
+            port: protocol.has_ports().then_some(address.port()),
+            namespace: party.namespace.clone(),
+            pod: party.pod.clone(),
+            workload: party.workload.clone(),
+            node: party.node.clone(),
+            kind: party.kind,
+            labels: party.labels.clone(),
+        };
+        let service = (flow.target != flow.destination.address).then(|| service_name(flow.target));
+        FlowRow {
+            id: flow.id(),
+            start: flow.start.map(time),
+            end: flow.end.map(time),
+            protocol: protocol.word(),
+            source: end(flow.source),
+            destination: DestinationRow { end: end(flow.destination), service },
+            decision: DecisionRow::new(flow.decision.verdict, flow.decision.rule.as_ref(), staged),
+            policy_known: flow.decision.is_explained,
+            bytes_sent: flow.bytes.map(|[sent, _]| sent),
+            bytes_received: flow.bytes.map(|[_, received]| received),
+            path: flow.path,
+            outcome: flow.outcome,
+            incidental: flow.is_incidental,
+        }
+    }
+}
+
+/// The connections from one workload to one port of another.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct EdgeRow {
+    pub first: String,
+    pub last: String,
+    pub protocol: String,
+    pub source: Party,
+    pub destination: Party,
+    pub port: Option<u16>,
+    /// Some addresses of the end that is not a pod.
+    pub addresses: Vec<IpAddr>,
+    #[serde(flatten)]
+    pub decision: DecisionRow,
+    pub connections: u64,
+    pub bytes_sent: u64,
+    pub bytes_received: u64,
+    pub refused: u64,
+    pub unanswered: u64,
+    /// The start time of the latest connection that was refused or not answered.
+    pub last_failure: Option<String>,
+    /// Why connections fail. Null unless they are failing now.
+    pub failure: Option<String>,
+}
+
+impl EdgeRow {
+    pub fn new(edge: &Edge, staged: Option<Verdict>) -> EdgeRow {
+        let protocol = ProtocolNumber(edge.latest.protocol);
+        EdgeRow {
+            first: time(edge.totals.first),
+            last: time(edge.totals.last),
+            protocol: protocol.word(),
+            source: edge.source.clone(),
+            destination: edge.destination.clone(),
+            port: protocol.has_ports().then_some(edge.latest.server.port()),
+            addresses: edge.addresses.iter().copied().collect(),
+            decision: DecisionRow::new(edge.verdict, edge.rule.as_ref(), staged),
+            connections: edge.totals.connections,
+            bytes_sent: edge.totals.bytes_sent,
+            bytes_received: edge.totals.bytes_received,
+            refused: edge.failures.refused,
+            unanswered: edge.failures.unanswered,
+            last_failure: edge.failures.latest.map(|(start, _)| time(start)),
+            failure: edge.is_failing().then(|| cause(edge)),
+        }
+    }
+}
+
+fn cause(edge: &Edge) -> String {
+    let is_refused = matches!(edge.failures.latest, Some((_, Outcome::Refused)));
+    match (&edge.failures.cause, edge.destination.kind) {
+        _ if is_refused => {
+            "refused: nothing listens on the port, or the server's own firewall rejects it".into()
+        }
+        (Some(cause), _) => format!("no answer: {cause}"),
+        (None, PartyKind::UnknownPod) => {
+            format!("no answer: no pod has the address {}", edge.latest.server.ip())
+        }
+        (None, _) => "no answer from the server".into(),
+    }
+}

@@ -49,7 +49,7 @@ function edgeList(edges) {
       "button",
       { type: "button", class: "item", "data-key": edge.id, "data-select": `edge:${edge.id}` },
       html("span", { class: "ends" }, html("span", {}, partyName(edge.source)), html("span", {}, `→ ${partyName(edge.destination)}`)),
-      html("span", { class: "facts" }, `${port(edge.port, edge.protocol)} · ${amount(edge)} · last at ${clock((edge.failure && edge.last_failure) ?? edge.last)}`),
+      html("span", { class: "facts" }, `${port(edge.port, edge.protocol)} · ${amount(edge)} · last ${edge.failure ? "failed" : "seen"} ${clock((edge.failure && edge.last_failure) ?? edge.last)}`),
       html("span", { class: "facts" }, ...cause(edge), html("span", { class: "why" }, "Why?")),
     );
   const rest = edges.length - MAX_LISTED;
@@ -58,15 +58,14 @@ function edgeList(edges) {
 
 /** Returns the panel when nothing is selected. @param {Edge[]} edges */
 export function overview(edges) {
-  const section = (/** @type {string} */ title, /** @type {Edge[]} */ listed) =>
-    listed.length > 0 && html("section", { "data-key": title }, heading(`${title} (${listed.length})`, false), edgeList(listed));
-  const sections = [
-    section("Failing connections", edges.filter((edge) => edge.failure !== null)),
-    section("Denied traffic", edges.filter((edge) => edge.verdict === "denied")),
-    section("Staged policies would deny", edges.filter(isStagedDenial)),
-  ];
+  const kinds = [
+    { word: "failing", title: "Failing connections", listed: edges.filter((edge) => edge.failure !== null) },
+    { word: "denied", title: "Denied traffic", listed: edges.filter((edge) => edge.verdict === "denied") },
+    { word: "staged", title: "Staged policies would deny", listed: edges.filter(isStagedDenial) },
+  ].filter(({ listed }) => listed.length > 0);
   return [
-    ...(sections.some(Boolean) ? sections : [heading("No failures or denials", false)]),
+    heading(kinds.map(({ word, listed }) => `${listed.length} ${word}`).join(" · ") || "No failures or denials", false),
+    ...kinds.map(({ title, listed }) => html("section", { "data-key": title }, html("h3", {}, title), edgeList(listed))),
     html("p", { class: "hint" }, "Select a box to see only its neighbors. Select an arrow to see why its traffic is allowed, denied or failing."),
   ];
 }

@@ -125,8 +125,8 @@ export function deniedBy(box) {
 
 /** Returns the second line of a box: its denials, its size, or the ports that it serves. @param {Box} box */
 export function subtitle(box) {
-  const failure = servedBy(box).find((edge) => edge.failure !== null)?.failure;
-  if (failure) return failure.startsWith("refused") ? "refuses" : "no answer";
+  const failing = servedBy(box).find((edge) => edge.failure !== null);
+  if (failing) return `${failing.port ?? failing.protocol} ${failing.failure?.startsWith("refused") ? "refused" : "no answer"}`;
   const denied = box.isCollapsed ? box.edges.filter((edge) => edge.verdict === "denied").length : 0;
   if (denied > 0) return deniedBy(box) > 0 ? `blocks ${counted(deniedBy(box), "flow")}` : `${counted(denied, "flow")} blocked`;
   if (box.isCollapsed) return box.namespace === null ? [...box.members].join(", ") : counted(box.members.size, "workload");

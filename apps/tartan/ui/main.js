@@ -146,7 +146,7 @@ function renderTraffic(data) {
     edges.length > 0 && map.isCollapsed && !filters.namespace && "Each box is a group. Point at one to trace its traffic, or select it.",
     seconds < 60 && filters.period !== "1m" && `Only ${seconds} s of data so far.`,
     filters.selected.startsWith("box:") && "Showing only the neighbors of the selection. Esc shows all.",
-    hidden.length > 0 && `Hidden while working: ${[...new Set(hidden.map(hiddenName))].sort().join(", ")}.`,
+    hidden.length > 0 && `Healthy traffic hidden: ${[...new Set(hidden.map(hiddenName))].sort().join(", ")}.`,
   ];
   update(byId("map-note"), notes.filter(Boolean).join(" "));
   const { since, nodes, missing, lost_events: lost } = data.reach;

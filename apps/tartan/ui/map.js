@@ -129,7 +129,7 @@ export class TrafficMap {
         { class: classes.filter(Boolean).join(" "), style },
         html("div", {}, ...framed.map((box) => drawFrame(box, layout, metrics))),
         svg("svg", { width: Math.floor(width), height }, svg("defs", {}, ...["allowed", "denied", "failing", "staged", "emphasized"].map(drawArrowhead)), svg("g", {}, ...lines)),
-        html("div", {}, ...boxes.map((box) => drawBox(box, layout, metrics, related.has(box.id)))),
+        html("div", {}, ...boxes.map((box) => drawBox(box, layout, metrics, related.has(box.id) || this.#selected === `box:${box.id}`))),
       ),
     );
   }

@@ -9,9 +9,9 @@
  */
 
 /** For a map with frames, for one with many boxes, and for a grid of collapsed namespaces. */
-const FRAMED = { minPitch: 150, maxPitch: 280, gap: 52, rowPitch: 88, height: 54, top: 52, fontSize: 13 };
-const COMPACT = { minPitch: 136, maxPitch: 240, gap: 44, rowPitch: 68, height: 50, top: 52, fontSize: 12 };
-const COLLAPSED = { minPitch: 136, maxPitch: 220, gap: 25, rowPitch: 62, height: 50, top: 8, fontSize: 12 };
+const FRAMED = { minPitch: 150, maxPitch: 280, gap: 52, rowPitch: 90, height: 56, top: 52, fontSize: 13 };
+const COMPACT = { minPitch: 136, maxPitch: 240, gap: 44, rowPitch: 70, height: 54, top: 52, fontSize: 12 };
+const COLLAPSED = { minPitch: 136, maxPitch: 220, gap: 25, rowPitch: 66, height: 54, top: 8, fontSize: 12 };
 const MAX_ROOMY_BOXES = 24;
 /** A box's horizontal padding and borders. */
 const PADDING = 20;

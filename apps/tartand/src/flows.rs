@@ -52,7 +52,7 @@ impl FlowLog {
         FlowLog { state: State::Starting, archive: None }
     }
 
-    /// Saves the history and exports the last records. Call this when the agent stops.
+    /// Saves the history and exports the last records. Call this before the recorder stops.
     pub(crate) fn save(&mut self, world: &World) {
         let (State::Active(recorder), Some(archive)) = (&mut self.state, &self.archive) else { return };
         let mut report = |query| {
@@ -114,7 +114,10 @@ impl FlowLog {
                         }
                     };
             }
-            (Err(reason), _) => self.state = State::Disabled(reason),
+            (Err(reason), _) => {
+                self.save(world);
+                self.state = State::Disabled(reason);
+            }
         }
     }
 

@@ -1,6 +1,6 @@
 //! Turns collected records into sums, so that commands can use them beside the nodes' own.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
 use std::time::SystemTime;
 
@@ -26,8 +26,8 @@ pub struct Collected {
     counted_since_ms: u64,
     /// The IDs of the connections that were written while they were open. Each is written again when it ends.
     open: HashSet<String>,
-    /// The nodes whose pods have opened connections.
-    nodes: BTreeSet<String>,
+    /// The time of each node's latest record.
+    nodes: BTreeMap<String, u64>,
     parties: BTreeMap<Party, usize>,
     decisions: BTreeMap<(bool, Option<DirectedRule>), usize>,
     sums: BTreeMap<Key, Sum>,
@@ -54,7 +54,10 @@ impl Collected {
             return Ok(());
         }
         let (client, server) = (&row.source, &row.destination.end);
-        self.nodes.extend(client.node.clone().filter(|_| client.kind == PartyKind::Pod));
+        if let Some(node) = client.node.clone().filter(|_| client.kind == PartyKind::Pod) {
+            let latest = self.nodes.entry(node).or_default();
+            *latest = last.max(*latest);
+        }
         // Records have no ICMP type, so an echo request is assumed.
         let echo = if server.address.is_ipv4() { 8 << 8 } else { 128 << 8 };
         let protocol = if protocol.0 == 1 && server.address.is_ipv6() { 58 } else { protocol.0 };
@@ -103,8 +106,9 @@ impl Collected {
         Ok(())
     }
 
-    /// Returns the sums as an answer of no node. Its coverage begins with the oldest record.
-    pub fn report(self) -> FlowReport {
+    /// Returns the sums as an answer of no node. Its coverage begins with the oldest record, and its nodes are those with a
+    /// record since `recent_ms`.
+    pub fn report(self, recent_ms: u64) -> FlowReport {
         let sums: Vec<Sum> = self.sums.into_values().collect();
         let sums_since = sums.iter().map(|sum| sum.totals.first).min().unwrap_or(u64::MAX);
         let decision = |(is_denied, rule): (bool, Option<DirectedRule>)| Decision {
@@ -115,7 +119,12 @@ impl Collected {
         };
         FlowReport {
             coverage: Coverage { now: u64::MAX, sums_since, ..Coverage::default() },
-            nodes: self.nodes.into_iter().collect(),
+            nodes: self
+                .nodes
+                .into_iter()
+                .filter(|(_, last)| *last >= recent_ms)
+                .map(|(node, _)| node)
+                .collect(),
             parties: in_order(self.parties).collect(),
             decisions: in_order(self.decisions).map(decision).collect(),
             sums,
@@ -175,6 +184,6 @@ mod tests {
                 collected.add(&serde_json::from_str(&serde_json::to_string(&row).unwrap()).unwrap()).unwrap();
             }
         }
-        assert_eq!(merge_sums(&[collected.report()]), merge_sums(&reports));
+        assert_eq!(merge_sums(&[collected.report(0)]), merge_sums(&reports));
     }
 }

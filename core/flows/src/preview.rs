@@ -13,6 +13,9 @@ use tartan_model::Cidr;
 
 use crate::{Edge, workload_name};
 
+/// Maximum number of differently labeled pods of one workload that [`Preview::add_replicas`] evaluates.
+const MAX_REPLICAS: usize = 8;
+
 type WorkloadKey = (Option<String>, Option<String>);
 
 /// The pods that exist now.
@@ -91,13 +94,38 @@ impl Preview {
         preview
     }
 
+    /// Adds connections for the pods whose labels differ within a workload, such as two versions. A sum does not show which of
+    /// them had the traffic.
+    pub fn add_replicas(&mut self, pods: &Pods, edges: &[&Edge]) {
+        for (key, owner) in self.connections.clone().into_iter().zip(self.owners.clone()) {
+            let Some(edge) = edges.get(owner) else { continue };
+            for (party, peer, is_client) in
+                [(&edge.source, &edge.destination, true), (&edge.destination, &edge.source, false)]
+            {
+                let replicas =
+                    pods.by_workload.get(&self::key(party)).filter(|_| peer.kind != PartyKind::Node);
+                let of_family = replicas.into_iter().flatten().filter_map(|(pod, addresses)| {
+                    Some((&pod.labels, *addresses.iter().find(|it| it.is_ipv4() == key.client.is_ipv4())?))
+                });
+                let distinct: BTreeMap<_, IpAddr> = of_family.collect();
+                for address in distinct.values().take(MAX_REPLICAS).filter(|_| distinct.len() > 1) {
+                    let mut variant = key;
+                    if is_client {
+                        variant.client = *address
+                    } else {
+                        variant.server.set_ip(*address)
+                    }
+                    self.connections.push(variant);
+                    self.owners.push(owner);
+                }
+            }
+        }
+    }
+
     /// Drops the connections of assumed pods, which older agents cannot evaluate.
     pub fn remove_stand_ins(&mut self) {
-        let is_real = |key: &ConnectionKey| {
-            ![key.client, key.server.ip()].iter().any(|end| self.assumed_addresses.contains(end))
-        };
         let all = self.connections.iter().copied().zip(self.owners.iter().copied());
-        (self.connections, self.owners) = all.filter(|(key, _)| is_real(key)).unzip();
+        (self.connections, self.owners) = all.filter(|(key, _)| !self.is_assumed(key)).unzip();
         self.stand_ins.clear();
     }
 
@@ -129,9 +157,17 @@ impl Preview {
         changed.map(|((owner, _), after)| (*owner, after)).collect()
     }
 
-    /// Returns the number of edges that have no connection.
-    pub fn unchecked(&self) -> usize {
-        self.edges - self.owners.iter().collect::<BTreeSet<_>>().len()
+    /// Returns the number of edges that could not be evaluated. That includes an assumed pod which today's policies deny, because
+    /// the real one may have had a service account or further labels.
+    pub fn unchecked(&self, today: &[Decision]) -> usize {
+        let all = self.owners.iter().zip(&self.connections).zip(today);
+        let checked =
+            all.filter(|((_, key), decision)| decision.verdict == Verdict::Allow || !self.is_assumed(key));
+        self.edges - checked.map(|((owner, _), _)| owner).collect::<BTreeSet<_>>().len()
+    }
+
+    fn is_assumed(&self, key: &ConnectionKey) -> bool {
+        [key.client, key.server.ip()].iter().any(|end| self.assumed_addresses.contains(end))
     }
 
     fn locate(&mut self, pods: &Pods, edge: &Edge, seen: [IpAddr; 2]) -> Option<[IpAddr; 2]> {
@@ -244,6 +280,17 @@ mod tests {
     fn replicas_that_call_each_other_are_two_pods() {
         let preview = Preview::new(&pods(&[("db", "n1", "10.0.1.2")]), &[&edge("db", "db")]);
         assert_eq!(ends(&preview), ["10.0.1.2", "10.0.2.2"]);
+    }
+
+    #[test]
+    fn each_version_of_a_workload_is_evaluated() {
+        let mut pods =
+            pods(&[("web", "n1", "10.0.1.2"), ("web", "n2", "10.0.2.3"), ("db", "n2", "10.0.2.2")]);
+        pods.by_workload.values_mut().last().unwrap()[1].0.labels.insert("version".into(), "v2".into());
+        let edges = [&edge("web", "db")];
+        let mut preview = Preview::new(&pods, &edges);
+        preview.add_replicas(&pods, &edges);
+        assert_eq!(preview.connections.iter().map(|key| key.client).collect::<BTreeSet<_>>().len(), 2);
     }
 
     #[test]

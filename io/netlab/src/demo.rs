@@ -134,6 +134,8 @@ pub fn run(lab: &LabName, name: &PodName) -> Result<()> {
     };
     let (workload, pods) = respond::detach(prepare())?;
     for round in 0.. {
+        // The first pause lets the other pods' servers start.
+        thread::sleep(PAUSE);
         let address_of = |name: &str| {
             let is_replica = |pod: &&PodState| {
                 pod.name.to_string().rsplit_once('-').is_some_and(|(workload, _)| workload == name)
@@ -151,7 +153,6 @@ pub fn run(lab: &LabName, name: &PodName) -> Result<()> {
                 call(SocketAddr::new(address, port)).ok();
             }
         }
-        thread::sleep(PAUSE);
     }
     Ok(())
 }

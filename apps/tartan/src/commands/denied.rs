@@ -7,7 +7,7 @@ use anyhow::Result;
 use tartan_api::rpc::Request;
 use tartan_api::verb::{DeniedConnection, DeniedRow};
 
-use super::flows::Breakage;
+use super::flows::{Breakage, cut_host_connections};
 use super::inspect::sections;
 use crate::args::ObservedArgs;
 use crate::client::fleet::agent;
@@ -22,11 +22,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) fn staged(shared: &Shared) -> Result<ExitCode> {
     let unchecked =
         |error: &anyhow::Error| say(format_args!("warning: observed traffic was not checked: {error:#}"));
-    let breakage = Breakage::find(shared, &ObservedArgs::default(), Vec::new(), true);
-    if matches!(breakage, Ok(None)) {
+    let breakage =
+        Breakage::find(shared, &ObservedArgs::default(), Vec::new(), true).inspect_err(unchecked).ok();
+    if breakage.as_ref().is_some_and(|it| !it.has_staged_policies()) {
         say(format_args!("note: there are no staged policies"));
     }
-    let Some(breakage) = breakage.inspect_err(unchecked).ok().flatten() else {
+    let Some(breakage) = breakage.filter(Breakage::has_staged_policies) else {
         return sections(shared, Request::Staged, table::ending);
     };
     breakage.print_notes();
@@ -37,11 +38,14 @@ pub(crate) fn staged(shared: &Shared) -> Result<ExitCode> {
             ));
         }
     } else if Terminal::get().is_some() {
-        // The flow log includes the established connections of pods.
-        print_text(
-            &(table::breakage(&breakage)
-                + "-o wide also lists each established connection that would be cut\n"),
-        )?;
+        print_text(&table::breakage(&breakage))?;
+        let of_hosts = cut_host_connections(shared)?;
+        if !of_hosts.is_empty() {
+            print_text(&format!(
+                "\nestablished connections of nodes that would be cut:\n{}",
+                table::ending(&of_hosts)
+            ))?;
+        }
         return breakage.require_answers().map(|()| ExitCode::SUCCESS);
     } else if !breakage.rows.is_empty() {
         print_text(&(table::breakage(&breakage) + "\nestablished connections:\n"))?;

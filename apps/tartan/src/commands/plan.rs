@@ -83,10 +83,10 @@ fn find_breakage(shared: &Shared, objects: Vec<Object>, args: &PlanArgs) -> Resu
         Ok(breakage) => {
             if has_staged {
                 say(format_args!(
-                    "note: observed traffic was checked as if the staged policies were enforced"
+                    "note: observed traffic was also checked as if the staged policies were enforced"
                 ));
             }
-            Ok(breakage)
+            Ok(Some(breakage))
         }
         Err(error) if is_required => Err(error),
         Err(error) => {

@@ -45,7 +45,8 @@ fn run(queries: &FlowQueries, archive: &Archive, stopped: &Receiver<Infallible>)
     // Returns the time of the next run. A query fails while the flow log is inactive.
     let read = |query: FlowQuery, pace: Pace, handle: &dyn Fn(&FlowReport)| {
         let start = Instant::now();
-        if queries.answer(query, handle).is_ok() {
+        // A slow disk must not hold up the queries of users, so the report is handled afterward.
+        if queries.answer(query, |report| report).map(|report| handle(&report)).is_ok() {
             tartan_kernel::trim_heap();
         }
         let interval = start.elapsed().saturating_sub(DENIAL_DELAY).saturating_mul(pace.factor);
@@ -69,6 +70,8 @@ fn run(queries: &FlowQueries, archive: &Archive, stopped: &Receiver<Infallible>)
             });
         } else if let Some(query) = records_query() {
             next_records = Some(read(query, RECORDS, &|report| archive.export(report, || queries.world())));
+        } else {
+            next_records = Some(Instant::now() + RECORDS.min_interval);
         }
     }
 }

@@ -22,6 +22,8 @@ const MAX_DIAGNOSED: usize = 256;
 /// Time limit for each of two steps of a query: waiting for unread conntrack events, and describing the connections
 /// whose start event was missed.
 const CATCH_UP_TIME: Duration = Duration::from_secs(1);
+/// Time limit for copying the cluster's state.
+const COPY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The kernel collects logged packets for 50 ms before it reports them.
 pub(super) const DENIAL_DELAY: Duration = Duration::from_millis(70);
 
@@ -41,7 +43,7 @@ impl FlowQueries {
     pub(super) fn answer<T>(
         &self,
         query: FlowQuery,
-        encode: impl FnOnce(&FlowReport) -> T,
+        encode: impl FnOnce(FlowReport) -> T,
     ) -> Result<T, Failure> {
         let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
         let start = Instant::now();
@@ -74,12 +76,12 @@ impl FlowQueries {
             ..report.coverage
         };
         let FlowReport { nodes, pools, logged, published, has_staged_policies, .. } = context;
-        Ok(encode(&FlowReport { nodes, pools, logged, published, has_staged_policies, coverage, ..report }))
+        Ok(encode(FlowReport { nodes, pools, logged, published, has_staged_policies, coverage, ..report }))
     }
 
     /// Returns a copy of the cluster's state, or `None` if the event loop does not answer.
     pub(super) fn world(&self) -> Option<Box<World>> {
-        self.ask(Needs::NOTHING, |view| Ok(Box::new(view.state.world().clone()))).ok()
+        self.inbox.ask(Needs::NOTHING, COPY_TIMEOUT, |view| Box::new(view.state.world().clone())).ok()
     }
 
     /// Explains the latest unanswered connections whose server is on a node that does not answer probes.

@@ -127,7 +127,9 @@ impl SocketApi {
                 self.ask(Needs::NOTHING, |view| Ok(query::report_all_endpoints(view.state.world())))
             }
             Request::Denied => self.ask(Needs::DENIALS.and(Needs::READINESS), |view| view.denied()),
-            Request::Flows(query) => self.flows.answer(query, ok).inspect(|_| tartan_kernel::trim_heap()),
+            Request::Flows(query) => {
+                self.flows.answer(query, |report| ok(&report)).inspect(|_| tartan_kernel::trim_heap())
+            }
             Request::Evaluate { objects, connections } => Ok(ok(&self.evaluate(objects, &connections)?)),
             Request::EvaluateObserved(query) => Ok(ok(&self.evaluate_observed(query)?)),
             Request::Explain(asked) => Ok(ok(&self.explain(asked)?)),

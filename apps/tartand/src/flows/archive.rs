@@ -1,6 +1,6 @@
 //! What the flow log leaves outside the agent's memory: its history, a file of records, and metrics.
 //!
-//! Another thread does the work. The event loop only takes locks that are never held during disk access, until it stops.
+//! Another thread does the work. The event loop waits for the disk only when the flow log starts or stops.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -62,6 +62,7 @@ impl Archive {
 
     /// Reads the history. A damaged file is ignored, and later replaced.
     pub(super) fn load(&self) -> Option<FlowReport> {
+        *lock(&self.history) = HistoryWriter::default();
         let path = self.history_path.display();
         let warn = |error: &anyhow::Error| {
             warn!("the flow log starts without its history: cannot read {path}: {error}")
@@ -95,9 +96,9 @@ impl Archive {
         self.counters.iter().for_each(|counters| lock(counters).update(&edges, &denied, report.coverage.now));
     }
 
-    /// Returns the query for the next records, or `None` if they are not exported.
+    /// Returns the query for the next records, or `None` if they are not exported or another thread is still writing some.
     pub(crate) fn records_query(&self, now_ms: u64) -> Option<FlowQuery> {
-        Some(lock(self.export.as_ref()?).query(now_ms))
+        Some(self.export.as_ref()?.try_lock().ok()?.query(now_ms))
     }
 
     /// Exports the answer to [`Archive::records_query`].

@@ -85,9 +85,9 @@ fn probes_and_reversed_connections_get_no_rule_and_published_ports_stay_open() {
     let bed = Testbed::new("--preset canal");
     apply(&bed.lab, OPEN);
     let _listeners = inside(&bed.lab.netns("default_server"), || {
-        [81, 82].map(|port| TcpListener::bind(("::", port)).unwrap())
+        [8081, 8082].map(|port| TcpListener::bind(("::", port)).unwrap())
     });
-    tartan(&bed.lab, &["explain", "--probe", "client", "server:81"]).ok();
+    tartan(&bed.lab, &["explain", "--probe", "client", "server:8081"]).ok();
     let (mut client, mut server) = bed.in_client(|| bed.connect(55_294, bed.server(Family::Ipv4)));
     ["n1", "n2"].into_iter().for_each(|node| flush_conntrack(&bed.lab, node));
     server.write_all(b"x").and_then(|()| client.read_exact(&mut [0])).unwrap();
@@ -97,8 +97,8 @@ fn probes_and_reversed_connections_get_no_rule_and_published_ports_stay_open() {
     // As with a NodePort, n1 forwards a visitor to the pod on n2, and masquerades it.
     let (pod, node) = (bed.server(Family::Ipv4).ip(), tartan_scenarios::Place::node(&bed.lab, "n1").address);
     let rules = format!(
-        "table ip port {{ chain in {{ type nat hook prerouting priority dstnat; tcp dport 30080 dnat to {pod}:82; }}; \
-         chain out {{ type nat hook postrouting priority srcnat - 1; tcp dport 82 masquerade; }}; }}"
+        "table ip port {{ chain in {{ type nat hook prerouting priority dstnat; tcp dport 30080 dnat to {pod}:8082; }}; \
+         chain out {{ type nat hook postrouting priority srcnat - 1; tcp dport 8082 masquerade; }}; }}"
     );
     bed.lab.on_node("n1", &["nft", &rules]);
     let visit = |source: &str| {
@@ -124,7 +124,7 @@ fn probes_and_reversed_connections_get_no_rule_and_published_ports_stay_open() {
     ["n1", "n2"].into_iter().for_each(|node| flush_conntrack(&bed.lab, node));
     let suggestion = tartan(&bed.lab, &["policy", "suggest", "--default-deny"]);
     let has = |text: &str| suggestion.stdout.contains(text);
-    assert!(has("port: 7000") && !has("port: 81") && !has("55294") && !has("ipBlock"), "{suggestion:?}");
+    assert!(has("port: 7000") && !has("port: 8081") && !has("55294") && !has("ipBlock"), "{suggestion:?}");
     tartan(&bed.lab, &["delete", "netpol", "--all"]).ok();
     apply(&bed.lab, &suggestion.stdout);
     visit("198.51.100.2");

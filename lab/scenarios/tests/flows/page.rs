@@ -220,8 +220,8 @@ fn a_database_that_refuses_or_ignores_connections_shows_within_ten_seconds() {
     browser.open(&ui.url);
     browser.wait_for("all('.box').length === 10");
     for (pod, port, action, shown, clients) in [
-        ("platform/postgres-1", 5432, "reject with tcp reset", "postgresrefuses", 2),
-        ("platform/redis-1", 6379, "drop", "redisno answer", 1),
+        ("platform/postgres-1", 5432, "reject with tcp reset", "postgres5432 refused", 2),
+        ("platform/redis-1", 6379, "drop", "redis6379 no answer", 1),
     ] {
         let rule = format!(
             "table inet outage {{ chain input {{ type filter hook input priority 0; tcp dport {port} {action}; }}; }}"

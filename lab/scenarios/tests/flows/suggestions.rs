@@ -50,7 +50,7 @@ fn suggested_policies_keep_observed_connections_and_deny_others() {
         "{suggestion:?}"
     );
     assert!(
-        suggestion.stderr.contains("the 11 policies allow 18 of 18") && suggestion.stderr.contains("plan: "),
+        suggestion.stderr.contains("the 10 policies allow 18 of 18") && suggestion.stderr.contains("plan: "),
         "{}",
         suggestion.stderr
     );

@@ -147,6 +147,10 @@ fn names_follow_projects_and_health(n1: &Host, n2: &Host, engine: Engine) {
         ("blog-db.tartan", &other),
     ] {
         n1.assert_finds("api", name, expected);
+        wait_until(&format!("{name} has no other address"), PATIENCE, || {
+            n1.run(&format!("{engine} exec api nslookup {name} || true")).matches("Name:").count()
+                == expected.len()
+        });
     }
     assert!(n2.run("tartan status -o json").contains("ContainerNameShared"));
     let grace = if engine == Engine::Podman { "--time 0" } else { "" };

@@ -1,8 +1,11 @@
 //! Finds the observed traffic that a change of policies would deny.
 
+use std::collections::BTreeMap;
+
 use anyhow::Result;
 use tartan_api::flows::Decision;
-use tartan_api::rpc::{Failure, FailureCode};
+use tartan_api::rpc::{Failure, FailureCode, Request};
+use tartan_api::verb::EndingConnection;
 use tartan_flows::rows::{DecisionRow, EdgeRow};
 use tartan_flows::{Edge, Preview};
 use tartan_model::Names;
@@ -10,6 +13,7 @@ use tartan_objects::object::Object;
 
 use super::{ClusterLog, CurrentPods};
 use crate::args::ObservedArgs;
+use crate::client::fleet::{Fleet, TIMEOUT};
 use crate::client::target::Shared;
 use crate::output::say;
 
@@ -18,39 +22,58 @@ pub(crate) struct Breakage {
     pub(crate) rows: Vec<EdgeRow>,
     /// The number of workload pairs and ports that were evaluated.
     pub(crate) checked: usize,
-    /// The number of those that were not, because a pod is unknown.
+    /// The number of those that were not, because too little is known of a pod.
     unchecked: usize,
-    /// The workloads whose traffic was not read.
-    unobserved: Vec<String>,
+    /// The reason why the check is incomplete.
+    gap: Option<String>,
     log: ClusterLog,
 }
 
 impl Breakage {
-    /// Checks the traffic of all nodes as if `objects` were applied. With `staged`, staged policies count as enforced, and the
-    /// result is `None` if none has an effect.
+    /// Checks the traffic of all nodes as if `objects` were applied. With `staged`, also checks it as if the staged policies were
+    /// enforced then.
     pub(crate) fn find(
         shared: &Shared,
         args: &ObservedArgs,
         objects: Vec<Object>,
         staged: bool,
-    ) -> Result<Option<Breakage>> {
+    ) -> Result<Breakage> {
         let log = ClusterLog::observed(&shared.for_all_nodes(), args)?;
         let (pods, all) = (CurrentPods::read(&log)?, log.edges());
         let edges: Vec<&Edge> = all.iter().filter(|edge| edge.is_needed()).collect();
         let mut preview = Preview::new(&pods.pods, &edges);
-        let before = pods.ask(&mut preview, Vec::new(), false)?.unwrap_or_default();
-        let Some(after) = pods.ask(&mut preview, objects, staged)? else { return Ok(None) };
+        preview.add_replicas(&pods.pods, &edges);
+        let assumed = preview.stand_ins.len();
+        let before = pods.ask(&mut preview, Vec::new(), false)?.unwrap_or_default().decisions;
+        let mut denied = BTreeMap::new();
+        for as_staged in
+            [staged.then_some(true), (!objects.is_empty()).then_some(false)].into_iter().flatten()
+        {
+            if let Some(after) = pods.ask(&mut preview, objects.clone(), as_staged)? {
+                denied.extend(preview.newly_denied(&before, after.decisions));
+            }
+        }
         let row = |(at, decision): (usize, Decision)| {
             let decision = DecisionRow::new(decision.verdict, decision.rule.as_ref(), None);
             Some(EdgeRow { decision, ..EdgeRow::new(edges.get(at)?, None) })
         };
-        let mut rows: Vec<EdgeRow> =
-            preview.newly_denied(&before.decisions, after.decisions).into_iter().filter_map(row).collect();
+        let mut rows: Vec<EdgeRow> = denied.into_iter().filter_map(row).collect();
         rows.sort_by_key(|row| std::cmp::Reverse(row.connections));
-        let unchecked = preview.unchecked();
-        let unobserved =
-            pods.unobserved.iter().map(|(namespace, name)| format!("{namespace}/{name}")).collect();
-        Ok(Some(Breakage { rows, checked: edges.len() - unchecked, unchecked, unobserved, log }))
+        let unchecked = preview.unchecked(&before);
+        let checked = edges.len() - unchecked;
+        let unobserved = pods.unobserved.iter().map(|(namespace, name)| format!("{namespace}/{name}"));
+        let gap = if !pods.unobserved.is_empty() {
+            Some(format!("the traffic of {} was not read, or only in part", Names::first(5, unobserved)))
+        } else if preview.stand_ins.len() < assumed {
+            Some("the agent runs an older release, which cannot evaluate workloads without a pod".into())
+        } else {
+            (checked == 0).then(|| "no traffic was observed".into())
+        };
+        Ok(Breakage { rows, checked, unchecked, gap, log })
+    }
+
+    pub(crate) fn has_staged_policies(&self) -> bool {
+        self.log.has_staged_policies()
     }
 
     /// Prints to standard error which period was checked, and what was not.
@@ -59,14 +82,11 @@ impl Breakage {
         self.log.warn_of_short_period();
         if self.unchecked > 0 {
             say(format_args!(
-                "warning: {} pairs and ports were not checked, because a pod is unknown",
+                "warning: {} pairs and ports were not checked, because their pods are gone or unknown",
                 self.unchecked
             ));
         }
-        if !self.unobserved.is_empty() {
-            let names = Names::first(5, self.unobserved.iter());
-            say(format_args!("warning: the traffic of {names} was not read, or only in part"));
-        }
+        self.gap.iter().for_each(|gap| say(format_args!("warning: {gap}")));
     }
 
     /// Fails if a node did not answer.
@@ -77,12 +97,17 @@ impl Breakage {
     /// Fails unless the traffic of all pods was read.
     pub(crate) fn require_complete(&self) -> Result<()> {
         self.require_answers()?;
-        let message =
-            "the check is incomplete, because the flow log of some nodes or networks was not read".into();
-        if self.unobserved.is_empty() {
-            Ok(())
-        } else {
-            Err(Failure { code: FailureCode::TryAgain, message }.into())
-        }
+        let incomplete =
+            |gap| Failure { code: FailureCode::TryAgain, message: format!("the check is incomplete: {gap}") };
+        self.gap.as_ref().map_or(Ok(()), |gap| Err(incomplete(gap).into()))
     }
+}
+
+/// Returns the established connections of the nodes themselves that staged policies would cut. The flow log lacks those.
+pub(crate) fn cut_host_connections(shared: &Shared) -> Result<Vec<EndingConnection>> {
+    let fleet = Fleet::new(&shared.for_all_nodes(), TIMEOUT)?;
+    let replies = fleet.ask(|agent| agent.ask::<Vec<EndingConnection>>(&Request::Staged))?;
+    replies.require_all()?;
+    let all = replies.by_node.into_iter().flat_map(|(_, connections)| connections);
+    Ok(all.filter(|connection| connection.from.pod.is_none() && connection.to.pod.is_none()).collect())
 }

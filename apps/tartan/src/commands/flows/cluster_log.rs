@@ -24,6 +24,8 @@ use crate::output::say;
 const MAX_LISTED_NODES: usize = 8;
 /// Most applications have jobs that run less often than this.
 const SHORT_PERIOD_MS: u64 = 86_400_000;
+/// Collected records stand in for a node that was not read if its latest one is at most this old.
+const MAX_COLLECTED_AGE_MS: u64 = 3_600_000;
 
 /// The answers of the nodes to one query.
 pub(crate) struct ClusterLog {
@@ -97,7 +99,7 @@ impl ClusterLog {
         if !args.flows.is_empty() {
             let mut collected = Collected::new(query.start(log.now_ms()), log.sums_since());
             args.flows.iter().try_for_each(|path| records::read(path, &mut collected))?;
-            log.collected = Some(collected.report());
+            log.collected = Some(collected.report(log.now_ms().saturating_sub(MAX_COLLECTED_AGE_MS)));
         }
         Ok(log)
     }
@@ -206,7 +208,7 @@ impl ClusterLog {
         if !self.query.with_sums && !self.is_limited {
             warn(sum(|it| it.omitted), "older records were left out; use filters or a shorter period");
         }
-        for FlowReport { node, coverage, .. } in self.reports.iter().filter(|_| self.collected.is_none()) {
+        for FlowReport { node, coverage, .. } in &self.reports {
             for [start, end] in coverage.interruptions.iter().map(|period| period.map(time)) {
                 warnings.push(format!("node {node} kept no flow log from {start} to {end}"));
             }

@@ -13,7 +13,7 @@ use crate::client::agent::{Agent, is_not_found};
 use crate::client::fleet::agent;
 use crate::client::kubectl::{Kubectl, text};
 use crate::client::target::Shared;
-use crate::commands::flows::Breakage;
+use crate::commands::flows::{Breakage, cut_host_connections};
 use crate::output::{say, table};
 
 /// Each staged kind, with the kind that enforces it.
@@ -57,33 +57,53 @@ pub(crate) fn run(shared: &Shared, args: &PromoteArgs) -> Result<ExitCode> {
     if promotion.staged.is_empty() {
         bail!("there are no staged policies; `tartan policy suggest --staged` writes some");
     }
+    let Promotion { specific, general, deleted, staged } = promotion;
+    let policies = [specific, general].concat();
     if !args.force {
-        let breakage = Breakage::find(shared, &args.observed, Vec::new(), true)
-            .and_then(|found| found.context("the agents have not received the staged policies yet"))
-            .context("cannot check the staged policies; --force skips the check")?;
-        breakage.print_notes();
-        if !breakage.rows.is_empty() {
-            shared
-                .show(&json!({"promoted": [], "observed": breakage.rows}), || table::breakage(&breakage))?;
-            bail!("nothing was changed; correct the staged policies, or add --force");
-        }
-        breakage.require_complete().context("nothing was changed")?;
+        check(shared, args, &policies)?;
     }
-    let Promotion { specific, general, deleted, staged } = &promotion;
     let write = || {
-        [specific, general].into_iter().try_for_each(|policies| store.apply(policies))?;
-        [deleted, staged].into_iter().try_for_each(|policies| store.delete(policies))
+        store.apply(&policies)?;
+        [&deleted, &staged].into_iter().try_for_each(|policies| store.delete(policies))
     };
     write().context("the promotion is incomplete; run the command again")?;
     let describe = |(kind, policy): &Document| format!("{kind} {}", full_name(policy));
     let [promoted, deleted]: [Vec<String>; 2] =
-        [specific.iter().chain(general).map(describe).collect(), deleted.iter().map(describe).collect()];
+        [policies.iter().map(describe).collect(), deleted.iter().map(describe).collect()];
     shared.show(&json!({"promoted": promoted, "deleted": deleted, "observed": []}), || {
         let enforced = promoted.iter().map(|name| format!("{name} enforced\n"));
         enforced.chain(deleted.iter().map(|name| format!("{name} deleted\n"))).collect()
     })?;
     say(format_args!("note: `tartan flows --denied --since 5m` lists what is denied now"));
     Ok(ExitCode::SUCCESS)
+}
+
+/// Fails if the policies would deny observed traffic or cut a node's connection, or if that cannot be checked.
+fn check(shared: &Shared, args: &PromoteArgs, policies: &[Document]) -> Result<()> {
+    let advice = "cannot check the staged policies; --force skips the check";
+    // The agents' copies of the staged policies may be older than those that are about to be written.
+    let breakage = Breakage::find(shared, &args.observed, objects_of(policies)?, true).context(advice)?;
+    breakage.print_notes();
+    if !breakage.rows.is_empty() {
+        shared.show(&json!({"promoted": [], "observed": breakage.rows}), || table::breakage(&breakage))?;
+        bail!(
+            "nothing was changed; correct the staged policies, ignore older traffic with --since, or add --force"
+        );
+    }
+    breakage.require_complete().context("nothing was changed")?;
+    let of_hosts = cut_host_connections(shared).context(advice)?;
+    if !of_hosts.is_empty() {
+        shared.show(&json!({"promoted": [], "connections": of_hosts}), || table::ending(&of_hosts))?;
+        bail!(
+            "nothing was changed, because these connections of nodes would be cut; correct the staged policies, or add --force"
+        );
+    }
+    Ok(())
+}
+
+fn objects_of(policies: &[Document]) -> Result<Vec<Object>> {
+    let parse = |(_, policy): &Document| object::parse(&full_name(policy), &policy.to_string());
+    Ok(policies.iter().map(parse).collect::<Result<Vec<_>, _>>()?.concat())
 }
 
 impl Promotion {
@@ -152,14 +172,12 @@ impl Store<'_> {
         }
     }
 
-    /// Writes policies, so that every node enforces them before any later ones. Kubernetes keeps the order within each kind.
+    /// Writes policies in this order, with one request, so that agents get them at nearly the same time.
     fn apply(&self, policies: &[Document]) -> Result<()> {
         match self {
             _ if policies.is_empty() => Ok(()),
             Store::Agent(agent) => {
-                let parse = |(_, policy): &Document| object::parse(&full_name(policy), &policy.to_string());
-                let objects: Vec<Vec<Object>> = policies.iter().map(parse).collect::<Result<_, _>>()?;
-                agent.ask::<Vec<Applied>>(&Request::Apply { objects: objects.concat() })?;
+                agent.ask::<Vec<Applied>>(&Request::Apply { objects: objects_of(policies)? })?;
                 agent.wait_for_all()
             }
             Store::Kubernetes(kubectl) => {

@@ -9,6 +9,7 @@ use tartan_api::flows::{Decision, Party, PartyKind};
 use tartan_api::rpc::Request;
 use tartan_api::verb::{NodeRow, Plan};
 use tartan_flows::Edge;
+use tartan_flows::filter::DNS_PORT;
 use tartan_flows::suggest::{Options, Policy, Suggester, full_name, workload_of};
 use tartan_model::{Names, ProtocolNumber};
 use tartan_objects::object::{self, Object};
@@ -22,6 +23,8 @@ use crate::output::{Output, json, print, print_text, say, table};
 
 /// The number of workloads that a message lists.
 const MAX_LISTED: usize = 20;
+/// The namespace of Kubernetes' own components.
+const SYSTEM_NAMESPACE: &str = "kube-system";
 
 pub(crate) fn run(shared: &Shared, args: &SuggestArgs) -> Result<ExitCode> {
     let log = ClusterLog::observed(shared, &args.observed)?;
@@ -173,8 +176,10 @@ impl<'a> Draft<'a> {
             result,
         );
         let quiet = if args.default_deny { quiet } else { Vec::new() };
-        let mut policies =
-            self.suggester.restrict(&self.needed, &quiet, |it| is_wanted(args, it) && is_observed(it));
+        let exempt = self.exempt_dns_servers();
+        let is_selected =
+            |it: &Party| is_wanted(args, it) && is_observed(it) && !exempt.contains(&full_name(it));
+        let mut policies = self.suggester.restrict(&self.needed, &quiet, is_selected);
         if args.allow_denied {
             self.allow_at_peers(&mut policies)?;
         }
@@ -183,7 +188,10 @@ impl<'a> Draft<'a> {
         let (incomplete, lookups) =
             (namespaces(&unobserved), all.iter().filter(|it| it.is_needed()).collect::<Vec<_>>());
         for namespace in namespaces(&observed).union(&incomplete).filter(|_| args.default_deny) {
-            if incomplete.contains(namespace) {
+            if namespace == SYSTEM_NAMESPACE && args.namespace.is_none() {
+                self.remarks
+                    .insert(format!("note: {namespace} gets no default deny unless you name it with -n"));
+            } else if incomplete.contains(namespace) {
                 self.remarks.insert(format!(
                     "warning: {namespace} gets no default deny, because some of its traffic was not read"
                 ));
@@ -192,6 +200,21 @@ impl<'a> Draft<'a> {
             }
         }
         Ok(policies)
+    }
+
+    /// Returns the DNS servers that get no policy, because a mistake in it would break every workload. A server needs one if its
+    /// namespace gets a default deny.
+    fn exempt_dns_servers(&mut self) -> BTreeSet<String> {
+        let SuggestArgs { namespace, workload, default_deny, .. } = self.args;
+        let lookups =
+            self.needed.iter().filter(|edge| edge.latest.server.port() == DNS_PORT && edge.is_answered);
+        let servers = lookups.map(|edge| &edge.destination).filter(|server| {
+            let is_isolated = *default_deny && server.namespace.as_deref() != Some(SYSTEM_NAMESPACE);
+            server.kind == PartyKind::Pod && namespace.is_none() && workload.is_none() && !is_isolated
+        });
+        let servers = servers.map(full_name).collect();
+        self.list(&servers, "note: the DNS server ", " gets no policy unless you name its namespace with -n");
+        servers
     }
 
     /// Adds a policy for each peer that still denies a connection. Any other peer must get none, because that would isolate it.

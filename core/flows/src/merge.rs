@@ -21,13 +21,16 @@ pub struct Sighting {
 }
 
 impl Sighting {
-    /// Returns a 64-bit FNV-1a hash, which is the same in every release.
     fn digest(&self) -> u64 {
         let Sighting { node, is_denial, tuple: Tuple { protocol, client, server }, start } = self;
-        let text = format!("{node} {is_denial} {protocol} {client} {server} {}", start.unwrap_or(0));
-        text.bytes()
-            .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3))
+        digest(&format!("{node} {is_denial} {protocol} {client} {server} {}", start.unwrap_or(0)))
     }
+}
+
+/// Returns a 64-bit FNV-1a hash, which is the same in every release.
+pub(crate) fn digest(text: &str) -> u64 {
+    text.bytes()
+        .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3))
 }
 
 /// One end of a [`Flow`].

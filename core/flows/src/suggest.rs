@@ -393,10 +393,13 @@ pub fn full_name(party: &Party) -> String {
     }
 }
 
-/// Makes a valid object name. A workload's name may come from a label, which allows more characters.
+/// Makes a valid object name. A workload's name may come from a label, which allows more characters. A hash keeps the names of
+/// `My_App` and `my-app` apart.
 fn object_name(text: &str) -> String {
+    const MAX_LENGTH: usize = 240;
     let valid = text.chars().map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' });
-    valid.take(253).collect::<String>().trim_matches('-').into()
+    let valid = valid.take(MAX_LENGTH).collect::<String>().trim_matches('-').to_owned();
+    if valid == text { valid } else { format!("{valid}-{:06x}", crate::merge::digest(text) >> 40) }
 }
 
 #[cfg(test)]

@@ -54,7 +54,7 @@ pub(crate) struct FlowsArgs {
     /// Only this protocol: tcp, udp, sctp, icmp or a number
     #[arg(long)]
     pub(crate) protocol: Option<ProtocolNumber>,
-    /// Omit the connections of this workload, pod, namespace, node, range or KEY=VALUE; can be repeated
+    /// Omit the connections of this workload, pod, namespace, node, range or KEY=VALUE; can be repeated. Sums have no pod names
     #[arg(long, value_name = "NAME")]
     pub(crate) exclude: Vec<String>,
     /// Only connections from or to this namespace

@@ -24,7 +24,8 @@ use crate::output::{say, table};
 struct PlanRow<'a> {
     #[serde(flatten)]
     plan: &'a Plan,
-    /// The observed traffic that would be denied. Null if the flow log was not read.
+    /// The observed traffic that would be denied. Absent if the flow log was not read.
+    #[serde(skip_serializing_if = "Option::is_none")]
     observed: Option<&'a [EdgeRow]>,
 }
 

@@ -117,3 +117,30 @@ fn denying_a_multicast_range_to_pods_is_a_finding() {
     );
     assert!(agent.tartan(&["policy", "lint", "-f", "in"]).stdout.contains("GroupAddressDenied"));
 }
+
+#[test]
+fn common_slips_get_advice() {
+    let policy = |kind: &str, port: &str| {
+        format!(
+            "apiVersion: networking.k8s.io/v1\nkind: {kind}\nmetadata: {{name: a}}\nspec: {{podSelector: {{}}, ingress: [{{ports: [{{port: {port}}}]}}]}}\n"
+        )
+    };
+    for (text, advice) in [
+        (policy("NetworkPolicy", "'5432'"), "remove the quotes"),
+        (
+            policy("StagedNetworkPolicy", "80"),
+            "did you mean StagedKubernetesNetworkPolicy of projectcalico.org/v3?",
+        ),
+        (policy("KubernetesNetworkPolicy", "80"), "did you mean NetworkPolicy of networking.k8s.io/v1?"),
+        ("{\n  // a note\n  \"kind\": \"Pod\"\n}\n".into(), "a.yaml:2: JSON has no comments"),
+    ] {
+        let ran = with_folder(&text).tartan(VERBS[0]);
+        assert!(ran.code == 2 && ran.stderr.contains(advice), "{text}: {}", ran.stderr);
+    }
+    let with_carriage_returns =
+        format!("# a note\n---\n{}", policy("NetworkPolicy", "80")).replace('\n', "\r");
+    assert!(with_folder(&with_carriage_returns).tartan(VERBS[0]).stdout.contains("default/a"));
+    let ran = with_folder("{apiVersion: projectcalico.org/v3, kind: IPPOOLLIST, items: []}")
+        .tartan(&["import", "calico", "in"]);
+    assert!(ran.code == 2 && ran.stderr.contains("did you mean IPPool"), "{}", ran.stderr);
+}

@@ -26,6 +26,8 @@ pub(super) struct Export {
     printed: Printed,
     /// The times of the last two answers. A new connection is written when it is seen for the second time.
     read_at_ms: [u64; 2],
+    /// The time of a previous agent's last write, until the first answer has arrived.
+    resumes_at_ms: Option<u64>,
 }
 
 impl Export {
@@ -33,8 +35,9 @@ impl Export {
     pub(super) fn new(path: PathBuf) -> Export {
         let modified = fs::metadata(&path).and_then(|file| file.modified()).ok();
         let written = modified.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
-        let read_at_ms = [written.as_secs().saturating_mul(1000); 2];
-        Export { path, max_size: MAX_SIZE, printed: Printed::default(), read_at_ms }
+        let written_ms = u64::try_from(written.as_millis()).unwrap_or(0);
+        let (read_at_ms, resumes_at_ms) = ([written_ms; 2], Some(written_ms));
+        Export { path, max_size: MAX_SIZE, printed: Printed::default(), read_at_ms, resumes_at_ms }
     }
 
     pub(super) fn query(&self, now_ms: u64) -> FlowQuery {
@@ -50,6 +53,10 @@ impl Export {
     ) -> io::Result<()> {
         let now_ms = report.coverage.now;
         let mut flows = merge_records([report]);
+        if let Some(written_ms) = self.resumes_at_ms.take() {
+            let is_written = |flow: &&Flow<'_>| flow.end.or(flow.start).is_none_or(|time| time < written_ms);
+            flows.iter().filter(is_written).for_each(|flow| self.printed.add_earlier(flow, false, now_ms));
+        }
         flows.retain(|flow| is_own(flow, &report.node) && self.printed.is_due(flow, now_ms));
         self.printed.forget_before(now_ms);
         self.read_at_ms = [self.read_at_ms[1], now_ms];

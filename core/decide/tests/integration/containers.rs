@@ -405,7 +405,7 @@ fn explain_resolves_alias_shared_by_several_containers() {
     let explanation = explain(&world, "192.0.2.7", "db", 80);
     assert_eq!((explanation.verdict, explanation.to.to_string()), (Verdict::Allow, "10.0.0.2".into()));
     assert!(
-        explanation.reason.contains("0 of 2 connections between them are denied"),
+        explanation.reason.contains("2 pairs of containers, and all are allowed"),
         "{}",
         explanation.reason
     );

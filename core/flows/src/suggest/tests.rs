@@ -135,3 +135,9 @@ fn a_container_without_labels_is_selected_by_name_unless_it_is_gone() {
     let mut wide = Suggester::new(&cluster, Options { whole_namespaces: true, ..Options::default() });
     assert!(wide.allow(&edge, Side::Ingress).unwrap().to_yaml().contains("matchLabels: {}"));
 }
+
+#[test]
+fn similar_workloads_get_different_policy_names() {
+    let names = ["my-app", "My_App", "my.app"].map(object_name);
+    assert_eq!((names[0].as_str(), BTreeSet::from_iter(&names).len()), ("my-app", 3));
+}

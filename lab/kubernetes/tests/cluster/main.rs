@@ -11,6 +11,7 @@ mod absence;
 mod apps;
 #[path = "../common/mod.rs"]
 mod common;
+mod default_deny;
 mod degraded;
 mod envoy;
 mod manual;

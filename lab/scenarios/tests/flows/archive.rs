@@ -77,6 +77,12 @@ fn records_and_counters_reach_collectors_and_outlive_the_history() {
     };
     ["n1", "n2"].into_iter().for_each(|node| restart(lab, node, || {}));
     assert_eq!(counted(), [3]);
+    restart(lab, "n1", || {});
+    assert_eq!(
+        lines(&fs::read_to_string(&file).unwrap()).into_iter().filter(is_own).count(),
+        3,
+        "none is written again"
+    );
     for node in ["n1", "n2"] {
         restart(lab, node, || {
             let history = lab.file(node, "state/flows.json");

@@ -84,6 +84,15 @@ fn machines_are_reached_through_ssh() {
         "{run:?}"
     );
 
+    let with_default_hosts = |words: &str| {
+        let mut command = Command::new(bed.lab.programs().join("tartan"));
+        command.env("PATH", std::env::join_paths([directory.path(), bed.lab.programs()]).unwrap());
+        run_command(command.env("TARTAN_SSH", "n1, n2").args(words.split(' '))).ok()
+    };
+    assert!(with_default_hosts("flows --port 7000").stderr.contains("the flow log of n1, n2 from"));
+    with_default_hosts("version");
+    assert!(tartan("flows --port 7000 --ssh n1").stderr.contains("add --ssh HOST... or set TARTAN_SSH"));
+
     // The other commands answer for all hosts, and for a whole lab, in the same way.
     bed.lab.wait_until_healthy(&["n1", "n2"]);
     for target in ["--ssh n1 n2".to_owned(), format!("--lab {}", bed.lab.name())] {

@@ -31,6 +31,13 @@ fn observed_shop() -> Lab {
         let sums = flows(&lab, &["--summary", "--workload", "recommender", "--port", "5432"]);
         sums.iter().any(|sum| sum["verdict"] == "allowed")
     });
+    tartan(&lab, &["explain", "shop/recommender", "platform/postgres:5432"]).ok();
+    assert!(
+        tartan(&lab, &["flows", "--pod", "frontend"])
+            .ok()
+            .stderr
+            .contains("did you mean --workload frontend?")
+    );
     add_pod(&lab, "backup-1", &["-l", "app=backup"]);
     add_pod(&lab, "idle", &["-l", "app=idle"]);
     assert!(connects(&lab, "backup-1", "platform/postgres-1", 5432));

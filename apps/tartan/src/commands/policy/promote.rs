@@ -27,6 +27,29 @@ pub(crate) fn is_staged(kind: ObjectKind) -> bool {
     KINDS.iter().any(|(staged, _)| kind == ObjectKind::Policy(*staged))
 }
 
+/// The API versions under which a Kubernetes cluster may serve Calico's kinds, the usual one first.
+const API_VERSIONS: [&str; 2] = ["projectcalico.org/v3", "crd.projectcalico.org/v1"];
+
+/// Returns the API version in which staged NetworkPolicies must be written.
+pub(super) fn staged_api_version(shared: &Shared) -> &'static str {
+    let kind = ObjectKind::Policy(PolicyObjectKind::StagedKubernetesNetworkPolicy);
+    let Some(kubectl) = &shared.cluster else { return API_VERSIONS[0] };
+    let served = API_VERSIONS.into_iter().find(|version| matches!(list(kubectl, kind, version), Ok(Some(_))));
+    served.unwrap_or_else(|| {
+        say(format_args!("warning: the cluster has no staged kinds; run: tartan manifest --calico-crds | kubectl create -f -"));
+        API_VERSIONS[0]
+    })
+}
+
+/// Lists the objects of a kind in Kubernetes. Returns `None` if the cluster does not serve it in this API version.
+fn list(kubectl: &Kubectl, kind: ObjectKind, api_version: &str) -> Result<Option<Vec<Value>>> {
+    let group = api_version.split('/').next().unwrap_or_default();
+    match kubectl.list(&[&format!("{}.{group}", kind.name().to_lowercase()), "--all-namespaces"]) {
+        Err(failure) if failure.message.contains("doesn't have a resource type") => Ok(None),
+        listed => Ok(Some(listed?)),
+    }
+}
+
 /// Where the policies are stored.
 enum Store<'a> {
     Agent(Agent),
@@ -146,7 +169,7 @@ fn enforced(kind: ObjectKind, staged: &Value) -> Value {
         annotations.remove("kubectl.kubernetes.io/last-applied-configuration");
     }
     spec.remove("stagedAction");
-    // Calico's policies keep their group, which is `crd.projectcalico.org` in Kubernetes.
+    // Calico's policies keep their group, which differs between clusters.
     let api_version = text(staged, "/apiVersion").filter(|_| kind != ObjectKind::NetworkPolicy);
     json!({"apiVersion": api_version.unwrap_or(kind.api_version()), "kind": kind.name(), "metadata": metadata, "spec": spec})
 }
@@ -161,13 +184,13 @@ impl Store<'_> {
         match self {
             Store::Agent(agent) => agent.ask(&Request::Get { kind, name: None }),
             Store::Kubernetes(kubectl) => {
-                let resource = format!("{}.crd.projectcalico.org", kind.name().to_lowercase());
-                match kubectl.list(&[&resource, "--all-namespaces"]) {
-                    Err(failure) if failure.message.contains("doesn't have a resource type") => {
-                        Ok(Vec::new())
+                // With Calico's API server, both groups show the same objects.
+                for api_version in API_VERSIONS {
+                    if let Some(found) = list(kubectl, kind, api_version)?.filter(|found| !found.is_empty()) {
+                        return Ok(found);
                     }
-                    listed => Ok(listed?),
                 }
+                Ok(Vec::new())
             }
         }
     }

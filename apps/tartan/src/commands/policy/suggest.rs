@@ -41,11 +41,9 @@ pub(crate) fn run(shared: &Shared, args: &SuggestArgs) -> Result<ExitCode> {
     draft.choose_edges(&edges)?;
     let policies = draft.write(&edges)?;
     let reach = log.reach();
-    // Kubernetes stores Calico's kinds in another group.
-    let api_version =
-        if shared.cluster.is_some() { "crd.projectcalico.org/v1" } else { "projectcalico.org/v3" };
+    let staged = args.staged.then(|| super::promote::staged_api_version(shared));
     let yaml =
-        |policy: &Policy| if args.staged { policy.to_staged_yaml(api_version) } else { policy.to_yaml() };
+        |policy: &Policy| staged.map_or_else(|| policy.to_yaml(), |version| policy.to_staged_yaml(version));
     if shared.output == Output::Json {
         print(&json(&parse(policies.iter().map(yaml))?)?)?;
     } else {

@@ -1,0 +1,67 @@
+//! The guide to default deny, with a NodePort and the cluster's DNS server.
+
+use std::net::IpAddr;
+
+use serde_json::{Value, json};
+use tartan_scenarios::wait_until;
+
+use crate::common::{PATIENCE, Restore, Shared, ask};
+
+const DEFINITIONS: &str = include_str!("../../../../deploy/calico-crds.yaml");
+const STAGED: &str = "stagedkubernetesnetworkpolicies.projectcalico.org";
+const NODE_PORT: u16 = 30_081;
+
+#[test]
+fn promoted_suggestions_keep_a_node_port_and_dns_working() {
+    let Some(cluster) = Shared::find() else { return };
+    let definitions: Vec<Value> = serde_saphyr::from_multiple(DEFINITIONS).unwrap();
+    let definition = definitions.iter().find(|definition| definition["metadata"]["name"] == STAGED);
+    cluster.apply(&definition.unwrap().to_string()).unwrap();
+    let _restore = Restore(|| drop(cluster.kubectl(&["delete", "crd", STAGED])));
+    let namespace = cluster.namespace("guide");
+    let pods = namespace.pods(&["web@n1", "client@n2", "idle@n2"]);
+    pods.iter().for_each(|pod| pod.answer().unwrap());
+    let spec = json!({"type": "NodePort", "selector": {"app": "web"}, "ports": [{"port": 80, "nodePort": NODE_PORT}]});
+    let metadata = json!({"name": "web", "namespace": "guide"});
+    cluster
+        .apply(
+            &json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}).to_string(),
+        )
+        .unwrap();
+    let service: Vec<IpAddr> = serde_json::from_value(
+        cluster.json(&["get", "service", "web", "--namespace=guide"])["spec"]["clusterIPs"].take(),
+    )
+    .unwrap();
+    let [n1, n2] = cluster.nodes();
+    let [first, second] = [&n1, &n2].map(|node| cluster.addresses(node).unwrap()[0]);
+    let works = |from: &std::path::Path, address, port| {
+        wait_until(&format!("{address} port {port} answers"), PATIENCE, || {
+            ask(from, address, port).is_some()
+        });
+    };
+    works(&n2.netns(), first, NODE_PORT);
+    works(&pods[1].netns, service[0], 80);
+    cluster.wait_for_name("guide", "client", &service);
+
+    let everything = cluster.ok(&["tartan", "policy", "suggest", "--since", "20s"]);
+    assert!(!everything.contains("coredns-observed"), "{everything}");
+    cluster
+        .apply(&cluster.ok(&["tartan", "policy", "suggest", "-n", "guide", "--default-deny", "--staged"]))
+        .unwrap();
+    wait_until("the agents have the staged policies", PATIENCE, || {
+        cluster
+            .ok(&["tartan", "flows", "-n", "guide", "-o", "json"])
+            .contains(r#""staged_verdict":"allowed""#)
+    });
+    assert!(!cluster.ok(&["tartan", "denied", "--staged"]).contains("observed traffic"));
+    assert!(cluster.ok(&["tartan", "policy", "promote"]).contains("guide/default-deny enforced"));
+    assert_eq!(cluster.json(&["get", STAGED, "--all-namespaces"])["items"], json!([]));
+
+    wait_until("the quiet pod is isolated", PATIENCE, || ask(&pods[2].netns, service[0], 80).is_none());
+    // Only the first of these ways was observed.
+    for (from, through) in [(&n2, first), (&n1, second), (&n2, second)] {
+        works(&from.netns(), through, NODE_PORT);
+    }
+    works(&pods[1].netns, service[0], 80);
+    cluster.wait_for_name("guide", "idle", &service);
+}

@@ -8,7 +8,6 @@ mod services;
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 use serde::Serialize;
@@ -20,6 +19,7 @@ use tartan_flows::{Edge, Flow};
 
 pub(crate) use breakage::{Breakage, cut_host_connections};
 pub(crate) use cluster_log::{ClusterLog, Reach};
+use cluster_log::{NODE_TIMEOUT, millis};
 pub(crate) use pods::{CurrentPods, StagedVerdicts};
 pub(crate) use services::ServiceNames;
 
@@ -32,8 +32,6 @@ use crate::output::table;
 use crate::output::terminal::Terminal;
 use crate::output::{Output, print, print_text, say};
 
-/// How long a node may take to answer a command.
-pub(crate) const NODE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The number of connections that a terminal shows by default.
 const TERMINAL_ROWS: usize = 40;
 
@@ -95,10 +93,6 @@ pub(crate) fn flow_rows(
 /// selected, can also vouch for it.
 pub(crate) fn is_selected(edge: &Edge, flows: &[Flow<'_>], query: &FlowQuery) -> bool {
     edge.matches(query) || !query.required.is_empty() && flows.iter().any(|flow| flow.belongs_to(edge))
-}
-
-fn millis(period: Duration) -> u64 {
-    u64::try_from(period.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn query(args: &FlowsArgs, last: Option<usize>) -> Result<FlowQuery, Usage> {

@@ -11,7 +11,8 @@ use tartan_flows::{Edge, Preview};
 use tartan_model::Names;
 use tartan_objects::object::Object;
 
-use super::{ClusterLog, CurrentPods};
+use super::cluster_log::ClusterLog;
+use super::pods::CurrentPods;
 use crate::args::ObservedArgs;
 use crate::client::fleet::{Fleet, TIMEOUT};
 use crate::client::target::Shared;

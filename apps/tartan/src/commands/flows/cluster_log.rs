@@ -20,6 +20,8 @@ use crate::client::target::Shared;
 use crate::input::records;
 use crate::output::say;
 
+/// How long a node may take to answer a command.
+pub(super) const NODE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The number of nodes that a message lists.
 const MAX_LISTED_NODES: usize = 8;
 /// Most applications have jobs that run less often than this.
@@ -87,15 +89,14 @@ impl ClusterLog {
             is_limited: false,
             agent,
             missing,
-            duration_ms: super::millis(start.elapsed()),
+            duration_ms: millis(start.elapsed()),
         })
     }
 
     /// Reads the sums that a command learns from.
     pub(crate) fn observed(shared: &Shared, args: &ObservedArgs) -> Result<ClusterLog> {
-        let query =
-            FlowQuery { period_ms: args.since.map(super::millis), with_sums: true, ..FlowQuery::default() };
-        let mut log = ClusterLog::read(&Fleet::new(shared, super::NODE_TIMEOUT)?, &query)?;
+        let query = FlowQuery { period_ms: args.since.map(millis), with_sums: true, ..FlowQuery::default() };
+        let mut log = ClusterLog::read(&Fleet::new(shared, NODE_TIMEOUT)?, &query)?;
         if !args.flows.is_empty() {
             let mut collected = Collected::new(query.start(log.now_ms()), log.sums_since());
             args.flows.iter().try_for_each(|path| records::read(path, &mut collected))?;
@@ -269,4 +270,8 @@ impl Reach {
         say(format_args!("note: read {}", self.summary()));
         self.problems().iter().for_each(|line| say(format_args!("{line}")));
     }
+}
+
+pub(super) fn millis(period: Duration) -> u64 {
+    u64::try_from(period.as_millis()).unwrap_or(u64::MAX)
 }

@@ -10,7 +10,7 @@ use tartan_flows::suggest::{Cluster, WorkloadName, workload_of};
 use tartan_flows::{Edge, Flow, Pods, Preview, edges_of};
 use tartan_objects::object::Object;
 
-use super::ClusterLog;
+use super::cluster_log::ClusterLog;
 use crate::client::agent::Agent;
 use crate::client::older_agent::is_unknown_request;
 

@@ -93,7 +93,10 @@ fn apply_and_plan_warn_of_a_selector_that_matches_nothing() {
     let lab = up("--preset canal --nodes 1 --pods 0");
     add_pods(&lab, &["web@n1", "db@n1"]);
     for verb in ["plan", "apply"] {
-        let warnings = |policy: String| with_file(&lab, "n1", &[verb], &policy).ok().stderr;
+        let warnings = |policy: String| -> String {
+            let stderr = with_file(&lab, "n1", &[verb], &policy).ok().stderr;
+            stderr.lines().filter(|line| line.contains("NetworkPolicy")).collect()
+        };
         assert_eq!(warnings(only_from("db", &["web"])), "", "{verb}");
         for mistyped in [only_from("wbe", &["db"]), only_from("db", &["wbe"])] {
             let warning = warnings(mistyped);

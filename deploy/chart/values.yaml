@@ -14,9 +14,16 @@ interface: ""
 cniBinDir: /opt/cni/bin
 cniConfDir: /etc/cni/net.d
 
-# The API server's host and port, for clusters without kube-proxy. By default agents use the Service `kubernetes`.
+# The API server's host and port. By default agents use the Service `kubernetes`. With `network.services`, they use its
+# endpoints, or the address in the kubelet's kubeconfig, which they look for in this directory.
 apiServerHost: ""
 apiServerPort: 6443
+kubeletConfigDir: /etc/kubernetes
+
+# With `network.services`: the ranges in which the nodes' addresses have node ports, and the ranges that `externalIPs` must
+# be in, separated by commas. By default, node ports are on all addresses but 127.0.0.0/8, and any external IP is allowed.
+nodePortAddresses: ""
+externalIpRanges: ""
 
 # Secrets in the namespace tartan-system with passwords of BGP routers. The Secret `encryption`, with the password for
 # encryption between nodes, is always mounted.

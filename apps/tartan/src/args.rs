@@ -128,6 +128,16 @@ HTTP requests that a pod's proxy denied have their own table on the server's nod
     /// List Tartan's routes on this node
     #[command(after_help = "Example:\n  tartan routes")]
     Routes,
+    /// List Services with their addresses, ports and endpoints
+    #[command(after_help = "Examples:\n  tartan services\n  tartan services -n shop -o json")]
+    Services {
+        /// Only Services in this namespace
+        #[arg(short, long)]
+        namespace: Option<Name>,
+    },
+    /// Remove the rules that kube-proxy has left on the nodes, after Tartan has taken over Services
+    #[command(after_help = "Example:\n  kubectl tartan remove-kube-proxy-rules")]
+    RemoveKubeProxyRules,
     /// Show BGP sessions and routes, or print a router's configuration
     #[command(after_help = "Examples:\n  tartan bgp peers\n  tartan bgp config --for bird")]
     Bgp {
@@ -329,6 +339,9 @@ The package installs these scripts.")]
     /// Copy the plugin to the node, from its container
     #[command(hide = true)]
     InstallCni(InstallCni),
+    /// Pass the kubelet's address of the API server on to the agent
+    #[command(hide = true)]
+    FindApiServer(crate::commands::kubernetes::FindApiServer),
     /// Create the cluster's first ClusterNetwork
     #[command(hide = true)]
     CreateNetwork(CreateNetwork),
@@ -591,6 +604,7 @@ impl Verb {
             | Verb::ManPages { .. }
             | Verb::Migrate(_)
             | Verb::InstallCni(_)
+            | Verb::FindApiServer(_)
             | Verb::CreateNetwork(_)
             | Verb::ServeMetrics(_)
             | Verb::PreviousNetwork { .. }

@@ -21,6 +21,7 @@ pub(crate) mod policy;
 pub(crate) mod previous_network;
 pub(crate) mod router;
 pub(crate) mod secrets;
+mod services;
 pub(crate) mod setup;
 pub(crate) mod ui;
 pub(crate) mod uninstall;
@@ -95,6 +96,8 @@ pub(crate) fn run(cli: Cli, commit: &str) -> Result<ExitCode> {
         Verb::Macs => return rows::<MacRow>(&shared, Request::Macs),
         Verb::Ipam => return inspect::ipam(&shared),
         Verb::Routes => return rows::<RouteRow>(&shared, Request::Routes),
+        Verb::Services { namespace } => services::list(&shared, namespace.as_ref())?,
+        Verb::RemoveKubeProxyRules => return services::remove_kube_proxy_rules(&shared),
         Verb::Bgp { verb: BgpVerb::Peers } => return rows::<BgpPeerRow>(&shared, Request::BgpPeers),
         Verb::Bgp { verb: BgpVerb::Routes { prefix } } => {
             return findings(&shared, move |agent: &Agent| Ok((agent.bgp_routes(prefix)?, true)));
@@ -199,6 +202,7 @@ pub(crate) fn run(cli: Cli, commit: &str) -> Result<ExitCode> {
         Verb::Bundle { file, config, log } => bundle(&shared, &file, config, log)?,
         Verb::Completion { shell } => pages::completion(shell)?,
         Verb::ManPages { folder } => pages::man_pages(&folder)?,
+        Verb::FindApiServer(args) => kubernetes::find_api_server(&args)?,
         Verb::InstallCni(args) => kubernetes::install_cni(&args)?,
         Verb::CreateNetwork(args) => kubernetes::create_network(&args)?,
         Verb::ServeMetrics(args) => kubernetes::serve_metrics(&args)?,

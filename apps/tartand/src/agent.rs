@@ -13,7 +13,7 @@ use std::time::Instant;
 use nix::sys::signal::Signal;
 use nix::sys::signalfd::SignalFd;
 use tartan_api::rpc::FailureCode;
-use tartan_decide::{Scope, Update};
+use tartan_decide::{Scope, ServiceSettings, ServiceUpdate, Update};
 use tartan_kernel::trim_heap;
 use tracing::info;
 
@@ -36,6 +36,7 @@ use crate::query::{ClusterHealth, Query, View};
 use crate::reply::failure;
 use crate::routing::{RouteSink, Routing};
 use crate::service::Watchdog;
+use crate::services::Services;
 use crate::state::{Journal, NodeState};
 use crate::tick_timer::TickTimer;
 use crate::tunnel::{Tunnel, TunnelBackend};
@@ -53,6 +54,7 @@ pub struct Parts<K> {
     pub probes: bool,
     /// True if the agent answers DNS queries for container names.
     pub serves_names: bool,
+    pub services: ServiceSettings,
     /// The installed files and settings that the agent checks.
     pub installation: Installation,
     /// The database for state that must survive a restart of the agent.
@@ -87,6 +89,7 @@ pub struct Agent<K> {
     kernel: KernelSync<K>,
     conntrack: Conntrack,
     routing: Routing,
+    services: Services,
     pods: Pods,
     proxies: Proxies,
     names: NameStatus,
@@ -131,6 +134,8 @@ impl<K: NodeKernel> Agent<K> {
         }
         let mut kernel = KernelSync::new(parts.kernel, parts.uplink, now);
         kernel.find_uplink(&mut state, now);
+        state.apply(Update::Services(ServiceUpdate::Settings(parts.services)));
+        let services = Services::new(&mut state, kernel.kernel(), parts.cluster.reports_own_pods(), now)?;
         let mut prober = Prober::new(parts.probes, now);
         prober.restore(&mut state);
         let names = NameStatus::default();
@@ -140,6 +145,7 @@ impl<K: NodeKernel> Agent<K> {
             kernel,
             conntrack: Conntrack::new(parts.swept_file, now)?,
             routing: Routing::new(parts.routes),
+            services,
             pods,
             proxies: Proxies::new(parts.authorizer),
             names,
@@ -235,6 +241,7 @@ impl<K: NodeKernel> Agent<K> {
         polls.tick_at(watchdog.map(Watchdog::due));
         self.kernel.register(&mut polls);
         self.conntrack.register(&mut polls);
+        self.services.register(&mut polls);
         self.prober.register(&mut polls);
         self.denials.register(&mut polls);
         self.flows.register(&mut polls);
@@ -289,6 +296,7 @@ impl<K: NodeKernel> Agent<K> {
             timer.lap("tunnel");
             self.kernel.settle_fast_path(self.state.world(), !self.prober.needs_checksums(), now);
             self.conntrack.settle(&mut self.state, self.kernel.kernel(), now);
+            self.services.settle(&mut self.state, &mut self.kernel, now);
             timer.lap("kernel");
             // Peers deny this node's probes until they have its record, so publishing must not wait for the cache.
             self.cluster.reconcile();
@@ -364,6 +372,7 @@ impl<K: NodeKernel> Agent<K> {
         needs.connections |= is_interactive && self.proxies.has_silent(&self.state, now);
         self.kernel.refresh(needs, &self.state, now);
         self.conntrack.refresh(needs, self.kernel.kernel_ref());
+        self.services.refresh(needs, self.state.world(), &self.kernel);
         if needs.probes {
             self.prober.verify_soon(now);
         }
@@ -381,7 +390,9 @@ impl<K: NodeKernel> Agent<K> {
 
     /// Recomputes the outdated parts of the desired state, and passes them to the components. No other code does this.
     fn decide(&mut self, now: Instant) {
-        for scope in self.state.take_dirty() {
+        let mut dirty = self.state.take_dirty();
+        self.services.prepare(&mut dirty, &mut self.state, &mut self.kernel, now);
+        for scope in dirty {
             let mut decision = self.state.decide(&scope);
             self.pods.adapt(&scope, &mut decision, &mut self.state, &mut self.kernel);
             self.kernel.set_desired(&scope, &decision);
@@ -416,6 +427,7 @@ impl<K: NodeKernel> Agent<K> {
             kernel: self.kernel.view(),
             conntrack: &self.conntrack,
             routing: &self.routing,
+            services: &self.services,
             pods: &self.pods,
             proxies: &self.proxies,
             names: &self.names,

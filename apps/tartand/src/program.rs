@@ -151,6 +151,7 @@ fn run(config: &Config) -> anyhow::Result<End> {
         authorizer: Arc::new(AuthorizerThread::new(inbox.proxy_questions(), metrics.clone())),
         metrics: metrics.clone(),
         serves_names: config.containers.names,
+        services: config.services.clone(),
     };
     let mut agent = Agent::build(parts, Instant::now())?;
     let http = HttpApi::new(inbox.clone(), cluster.clone(), metrics.clone());

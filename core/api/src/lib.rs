@@ -3,6 +3,7 @@
 //!
 //! The JSON field names are a stable interface.
 
+pub mod api_servers;
 mod bgp;
 pub mod capability;
 pub mod cni;
@@ -18,6 +19,7 @@ pub mod prev;
 mod request;
 mod route;
 pub mod rpc;
+pub mod services;
 pub mod verb;
 
 /// The version that every program of this release reports.

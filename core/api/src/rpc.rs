@@ -80,6 +80,10 @@ pub enum Request {
     Ipam,
     /// Returns a list of [`crate::verb::RouteRow`].
     Routes,
+    /// Returns a list of [`crate::services::ServiceRow`].
+    Services,
+    /// Deletes the rules that kube-proxy has left. Returns a [`crate::services::RemovedRules`].
+    RemoveKubeProxyRules,
     /// Returns a list of [`crate::verb::BgpPeerRow`].
     BgpPeers,
     /// Returns a list of [`crate::verb::BgpRouteRow`].

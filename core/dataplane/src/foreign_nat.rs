@@ -30,6 +30,8 @@ pub struct TakenPort {
 /// The result of analyzing other programs' NAT rules.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ForeignNat {
+    /// True if kube-proxy has rules in nftables.
+    pub has_kube_proxy: bool,
     /// The host ports that another program's rule intercepts, so that their traffic does not reach the pod.
     pub taken_ports: Vec<TakenPort>,
     /// kube-proxy's `clusterCIDR`. kube-proxy masquerades clients of Services that are outside these ranges.

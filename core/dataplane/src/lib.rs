@@ -29,6 +29,7 @@ mod route;
 mod row;
 mod rows;
 mod ruleset;
+pub mod services;
 mod simulate;
 mod simulate_policy;
 mod step;

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use tartan_model::{Cidr, IfName, InterfaceAddress};
 use thiserror::Error;
 
+use crate::reserved::metric;
 use crate::xfrm::MIN_SPI;
 use crate::{
     Address, KernelState, Link, NextHop, Route, RouteKind, Row, Step, Sysctl, SysctlKey, XfrmPolicy, XfrmRow,
@@ -38,7 +39,7 @@ pub enum RefusalReason {
     #[error("interface {name} already exists and is not managed by tartan: rename or remove it")]
     NameTaken { name: IfName },
     /// The step would put an object on a link that Tartan does not own, or attach a port to such a link. Routes through
-    /// a next hop are exempt, as are host addresses on the loopback interface and the sysctl that they need.
+    /// a next hop and to Services are exempt, as are host addresses on the loopback interface and the sysctl that they need.
     #[error("interface {link} is not managed by tartan")]
     ForeignLink { link: IfName },
     /// A route through a foreign link has a destination that contains its own next hop, so it would redirect the
@@ -139,6 +140,7 @@ impl Checker<'_> {
             Row::Route(Route { dst, kind: RouteKind::Via { next_hops }, .. }) => {
                 next_hops.iter().try_for_each(|hop| self.check_next_hop(*dst, hop))
             }
+            Row::Route(Route { metric: metric::SERVICES, kind: RouteKind::Link { .. }, .. }) => Ok(()),
             Row::Address(Address { link, address, .. })
                 if self.role == NetnsRole::Node && *link == IfName::LOOPBACK && is_host(*address) =>
             {

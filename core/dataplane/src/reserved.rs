@@ -32,8 +32,12 @@ pub mod priority {
     pub const HOST_POLICY_BEFORE_NAT: i32 = -150;
     /// DNS redirection runs before the DNAT of Docker and of host ports, because the first DNAT rule that matches wins.
     pub const NAME_SERVER_DNAT: i32 = -110;
+    /// The DNAT of Services runs before kube-proxy's, so that a takeover is complete at once.
+    pub const SERVICES: i32 = -105;
     /// Host port DNAT runs after kube-proxy's DNAT, so that a Service with the same port wins (CVE-2019-9946).
     pub const HOST_PORTS: i32 = -99;
+    /// Handles connections to Service addresses that no DNAT rule has taken.
+    pub const UNUSED_SERVICES: i32 = -95;
     pub const HOST_POLICY_FORWARD: i32 = -10;
     pub const BEFORE_FIREWALLS: i32 = -5;
     pub const POD_POLICY: i32 = 0;
@@ -42,6 +46,8 @@ pub mod priority {
     /// registered last would run first.
     pub const AFTER_BRIDGE_NETFILTER: i32 = 1;
     pub const HOST_POLICY_OUTPUT: i32 = 10;
+    /// Decides whether a connection to a Service is masqueraded, before other rules can.
+    pub const SERVICE_SOURCE_NAT: i32 = 95;
     /// Masquerading has kube-proxy's priority. Whichever translates a connection first chooses the same
     /// address.
     pub const SOURCE_NAT: i32 = 100;
@@ -63,6 +69,8 @@ pub mod metric {
     pub const RETRIED_VXLAN: u32 = 8411;
     /// Routes that were learned through BGP.
     pub const LEARNED: u32 = 8450;
+    /// Routes to the addresses of Services. No packet takes them, because it is translated or dropped first.
+    pub const SERVICES: u32 = 8480;
     /// The route that carries traffic while an IPv6 route is deleted and added again.
     pub const TEMPORARY: u32 = 8499;
 }

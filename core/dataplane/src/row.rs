@@ -123,13 +123,20 @@ pub enum SysctlKey {
     /// `net.ipv4.conf.LINK.route_localnet` of one of Tartan's links: 1 lets the node reach pods from 127.0.0.1 and
     /// accept their replies (net/ipv4/route.c, `__mkroute_output` and `ip_route_input_slow`).
     RouteLocalnet(IfName),
-    /// `net.netfilter.nf_conntrack_tcp_be_liberal`. Earlier builds set it to 1, and Tartan only restores it.
+    /// `net.ipv4.conf.all.route_localnet`: 1 lets the node reach node ports on 127.0.0.1.
+    RouteAllLocalnet,
+    /// `net.ipv6.conf.all.proxy_ndp`: 1 makes the kernel answer for its IPv6 proxy entries.
+    ProxyNdp,
+    /// `net.ipv4.neigh.LINK.proxy_delay` of the uplink: the longest random delay of an answer for a proxy entry.
+    Ipv4ProxyDelay(IfName),
+    Ipv6ProxyDelay(IfName),
+    /// `net.netfilter.nf_conntrack_tcp_be_liberal`: 1 also translates segments that seem to be outside the TCP window.
     TcpBeLiberal,
     /// `net.netfilter.nf_conntrack_tcp_ignore_invalid_rst`. Earlier builds set it to 1, and Tartan only restores it.
     TcpIgnoreInvalidRst,
     /// `net.netfilter.nf_conntrack_tcp_timeout_established`, in seconds. Tartan only reads it.
     TcpTimeoutEstablished,
-    /// `net.netfilter.nf_conntrack_tcp_timeout_close_wait`, in seconds. Tartan only reads it.
+    /// `net.netfilter.nf_conntrack_tcp_timeout_close_wait`, in seconds.
     TcpTimeoutCloseWait,
     /// `net.netfilter.nf_conntrack_tcp_timeout_time_wait`, in seconds. Tartan only reads it.
     TcpTimeoutTimeWait,
@@ -162,6 +169,10 @@ impl SysctlKey {
             }
             SysctlKey::DisableIpv6(link) => format!("net/ipv6/conf/{link}/disable_ipv6"),
             SysctlKey::RouteLocalnet(link) => format!("net/ipv4/conf/{link}/route_localnet"),
+            SysctlKey::RouteAllLocalnet => "net/ipv4/conf/all/route_localnet".into(),
+            SysctlKey::ProxyNdp => "net/ipv6/conf/all/proxy_ndp".into(),
+            SysctlKey::Ipv4ProxyDelay(link) => format!("net/ipv4/neigh/{link}/proxy_delay"),
+            SysctlKey::Ipv6ProxyDelay(link) => format!("net/ipv6/neigh/{link}/proxy_delay"),
             SysctlKey::TcpBeLiberal => "net/netfilter/nf_conntrack_tcp_be_liberal".into(),
             SysctlKey::TcpIgnoreInvalidRst => "net/netfilter/nf_conntrack_tcp_ignore_invalid_rst".into(),
             SysctlKey::TcpTimeoutEstablished => "net/netfilter/nf_conntrack_tcp_timeout_established".into(),
@@ -179,9 +190,11 @@ impl SysctlKey {
     /// Returns the link of a per-link sysctl. Such a sysctl exists only as long as its link does.
     pub fn link(&self) -> Option<&IfName> {
         match self {
-            SysctlKey::AcceptRa(link) | SysctlKey::UplinkForward(link) | SysctlKey::UplinkRpFilter(link) => {
-                Some(link)
-            }
+            SysctlKey::AcceptRa(link)
+            | SysctlKey::UplinkForward(link)
+            | SysctlKey::UplinkRpFilter(link)
+            | SysctlKey::Ipv4ProxyDelay(link)
+            | SysctlKey::Ipv6ProxyDelay(link) => Some(link),
             _ => self.managed_link(),
         }
     }
@@ -199,6 +212,10 @@ impl SysctlKey {
             | SysctlKey::UplinkRpFilter(_)
             | SysctlKey::Ipv4Forward
             | SysctlKey::Ipv6Forward
+            | SysctlKey::RouteAllLocalnet
+            | SysctlKey::ProxyNdp
+            | SysctlKey::Ipv4ProxyDelay(_)
+            | SysctlKey::Ipv6ProxyDelay(_)
             | SysctlKey::TcpBeLiberal
             | SysctlKey::TcpIgnoreInvalidRst
             | SysctlKey::TcpTimeoutEstablished

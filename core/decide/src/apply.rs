@@ -31,7 +31,6 @@ pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Ref
             Effects::default()
         }
         Update::ServiceRanges(ranges) => {
-            // Only proposed networks are checked against them.
             world.local.set_service_ranges(ranges);
             Effects::default()
         }
@@ -64,10 +63,7 @@ pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Ref
             true => cluster::recompose_networks(world),
             false => Effects::default(),
         },
-        Update::Services(addresses) => match world.local.set_services(addresses) {
-            true => cluster::bgp_changed(world),
-            false => Effects::default(),
-        },
+        Update::Services(update) => dirty(world.services.apply(update)),
 
         // Other nodes, networks, and the objects that configure them.
         Update::Node(id, node) => cluster::set_node(world, id, node),
@@ -175,6 +171,7 @@ pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Ref
         Update::Unhealthy(key, is_unhealthy) => interfaces::edit(world, key, |endpoint| {
             endpoint.container.iter_mut().for_each(|container| container.is_unhealthy = is_unhealthy);
         }),
+        Update::Role(key, role) => interfaces::set_role(world, key, role),
         Update::HostPorts(key, ports) => interfaces::set_host_ports(world, key, ports)?,
         Update::MovedIntoContainer(key, netns, interface) => interfaces::edit(world, key, |endpoint| {
             (endpoint.netns, endpoint.inside) = (netns, Some(interface));

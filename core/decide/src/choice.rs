@@ -52,11 +52,15 @@ pub enum Choice {
     Guard(Endpoint, Vec<PolicyRow>),
     /// The rows of one policy scope.
     Policy(Vec<PolicyRow>),
+    /// The rows of one Service, or those that all Services share.
+    Services(Vec<tartan_dataplane::Row>),
 }
 
 /// The desired node-wide settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeChoice {
+    /// The settings of the table for Services, if the node needs it.
+    pub services: Option<tartan_dataplane::services::Options>,
     /// The address families for which forwarding is enabled.
     pub forward: Vec<Family>,
     /// The link that must keep accepting IPv6 router advertisements although forwarding is enabled.

@@ -196,8 +196,14 @@ pub enum Condition {
     /// Calico objects that apply only to BGP networks exist, but no network uses BGP.
     #[error("{count} {} no effect: no network has `fabric: bgp`; set it in a ClusterNetwork", if *count == 1 { "Calico object has" } else { "Calico objects have" })]
     IdleBgp { count: usize },
-    /// An IPPool is for load balancers, but the store is not Kubernetes.
-    #[error("IPPool {pool} has no effect: only Services in Kubernetes get LoadBalancer addresses")]
+    #[error("Service {service}: {reason}")]
+    ServiceNotServed { service: String, reason: String },
+    #[error(
+        "the agents of {nodes} do not implement Services; upgrade them, and keep kube-proxy until then if you use it"
+    )]
+    LackingServices { nodes: Names },
+    /// An IPPool is for load balancers, but nothing assigns its addresses.
+    #[error("IPPool {pool} has no effect: no network has Services; set `services: true` in a ClusterNetwork")]
     IdleLoadBalancerPool { pool: Name },
     /// A BGPPeer refers to a BGPFilter that does not exist.
     #[error(
@@ -289,6 +295,8 @@ impl Condition {
             Condition::IdlePolicies { .. } => Code::PoliciesNotEnforced,
             Condition::IdleBgp { .. } => Code::BgpObjectsWithoutEffect,
             Condition::IdleLoadBalancerPool { .. } => Code::IpPoolWithoutEffect,
+            Condition::ServiceNotServed { .. } => Code::ServiceNotServed,
+            Condition::LackingServices { .. } => Code::NodesLackServices,
             Condition::NoFilter { .. } => Code::BgpFilterMissing,
             Condition::NoSession { .. } => Code::BgpSessionNotConfigured,
             Condition::IdlePeers { .. } => Code::BgpPeerWithoutEffect,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tartan_model::{
     Attachment, AttachmentKey, Cidr, Encryption, Endpoint, Family, IfName, InterfaceAddress, Mac, Mtu,
-    NetworkName, Node, NodeId, Path, Port,
+    NetworkName, Node, NodeId, Path, Port, ServiceRole,
 };
 use tartan_objects::endpoint::{PublishedEndpoint, valid_labels};
 use tartan_objects::network::{MtuChoice, Network};
@@ -22,7 +22,7 @@ use crate::workloads::names::other_names;
 use crate::{
     Attached, Bridge, Choice, Condition, Decision, EndpointChoice, GATEWAY_IPV4, GATEWAY_IPV6, NetworkChoice,
     NodeChoice, PeerChoice, PeerRoutes, Phase, PodNetwork, Scope, World, addresses, bgp, containers, dns,
-    paths, segment,
+    paths, segment, services,
 };
 
 /// Returns the desired state of a scope. The decision for an unknown scope is empty.
@@ -34,6 +34,8 @@ pub fn decide(world: &World, scope: &Scope) -> Decision {
         Scope::Endpoint(key) => {
             Decision { published_endpoint: to_publish(world, key), ..decide_endpoint(world, key) }
         }
+        Scope::Services => services::choice::decide_shared(world),
+        Scope::Service(name) => services::choice::decide_service(world, name),
         Scope::Policy
         | Scope::HostEndpoint(_)
         | Scope::AddressSet(_)
@@ -106,6 +108,7 @@ fn decide_node(world: &World) -> Decision {
         routes_to_peers: bgp::routes_to_peers(world),
         name_servers,
         fallback_resolvers: dns::fallback_resolvers(world),
+        services: world.services.table().cloned(),
         has_internal_pods: world.workloads.interfaces().any(Endpoint::is_internal),
     };
     // The node's previous entry names the addresses that it has borrowed. That entry stays until they are known again.
@@ -464,5 +467,10 @@ fn to_publish(world: &World, key: &AttachmentKey) -> Option<PublishedEndpoint> {
         unhealthy: endpoint.container.as_ref().is_some_and(|container| container.is_unhealthy),
         mac: is_segment.then_some(endpoint.mac),
         since_ms: endpoint.since_ms,
+        // A container in an internal network cannot answer through a Service.
+        role: endpoint
+            .container
+            .as_ref()
+            .map(|it| Box::new(if it.is_internal { ServiceRole::default() } else { it.role.clone() })),
     })
 }

@@ -42,17 +42,7 @@ pub struct LocalNode {
     service_ranges: Vec<Cidr>,
     /// The host's DNS resolvers that containers can reach, in the host's order.
     resolvers: Vec<IpAddr>,
-    services: ServiceAddresses,
     in_sync: bool,
-}
-
-/// The Service addresses for which this node accepts traffic from outside the cluster.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ServiceAddresses {
-    /// The addresses of Services with `externalTrafficPolicy: Local` that have a ready endpoint on this node.
-    pub local: BTreeSet<IpAddr>,
-    /// The load balancer addresses of all other Services.
-    pub load_balancers: BTreeSet<IpAddr>,
 }
 
 impl LocalNode {
@@ -73,7 +63,6 @@ impl LocalNode {
             store_servers: BTreeSet::new(),
             service_ranges: Vec::new(),
             resolvers: Vec::new(),
-            services: ServiceAddresses::default(),
             in_sync: false,
         }
     }
@@ -206,10 +195,6 @@ impl LocalNode {
         assign(&mut self.resolvers, resolvers)
     }
 
-    pub(crate) fn services(&self) -> &ServiceAddresses {
-        &self.services
-    }
-
     pub(crate) fn set_uplink(&mut self, uplink: Uplink) -> bool {
         assign(&mut self.uplink, Some(uplink))
     }
@@ -248,10 +233,6 @@ impl LocalNode {
 
     pub(crate) fn set_store_servers(&mut self, servers: BTreeSet<SocketAddr>) {
         self.store_servers = servers;
-    }
-
-    pub(crate) fn set_services(&mut self, addresses: ServiceAddresses) -> bool {
-        assign(&mut self.services, addresses)
     }
 
     pub(crate) fn set_in_sync(&mut self) -> bool {

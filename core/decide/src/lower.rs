@@ -38,7 +38,7 @@ pub const GATEWAY_IPV6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0,
 const RP_FILTER_LOOSE: u32 = 2;
 
 /// The ports on which agents communicate with each other. Pods may not reach these ports on any node.
-const AGENT_PORTS: [(Protocol, u16); 3] =
+pub(crate) const AGENT_PORTS: [(Protocol, u16); 3] =
     [(Protocol::Udp, 8473), (Protocol::Tcp, 8474), (Protocol::Udp, 8474)];
 
 /// The nftables tables that filter pod traffic: `bridge` for bridged pods and `inet` for routed pods.
@@ -56,6 +56,7 @@ pub fn lower(choice: &Choice, netns: Option<NetnsToken>) -> Vec<Row> {
             lower_guard(endpoint).into_iter().chain(policy_rows.iter().cloned().map(Row::Policy)).collect()
         }
         Choice::Policy(rows) => rows.iter().cloned().map(Row::Policy).collect(),
+        Choice::Services(rows) => rows.clone(),
     }
 }
 
@@ -137,7 +138,7 @@ fn lower_egress(node: &NodeChoice) -> Vec<Row> {
         intact: true,
         parts,
         refuses_plain: node.refuses_plain,
-        features: Vec::new(),
+        features: node.services.iter().map(tartan_dataplane::services::table).collect(),
     })];
     if let Some(out) = egress {
         let pairs = [

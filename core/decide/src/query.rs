@@ -13,6 +13,7 @@ mod pool_paths;
 pub(crate) mod proxy;
 pub(crate) mod report;
 pub(crate) mod resolve;
+pub(crate) mod services;
 pub(crate) mod survey;
 pub(crate) mod topology;
 
@@ -39,8 +40,10 @@ pub use crate::paths::{
     blocked_by_nat, carrier, fallback, ipsec_failure, missing_keys, pod_mtu, sent_in_the_clear,
 };
 pub use crate::segment::{datapath, stations};
+pub use crate::services::has_services;
 pub use check::interface_differences;
 pub use denials::{report_denials, report_logged, report_logged_for_peer, report_refused_requests};
+pub use explain::service::{ServiceTargets, service_targets};
 pub use explain::{explain, explain_service};
 pub use fast_path::{NoFastPath, fast_path, pod_link, tracks_connections};
 pub use flows::{
@@ -58,4 +61,7 @@ pub use report::{
     report_route, report_routes, report_uplink,
 };
 pub use resolve::stranded_pods;
+pub use services::{
+    LinkAddress, complete_services, health_check, link_addresses, report_services, service_addresses,
+};
 pub use survey::{has_staged_policies, with_staged};

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use tartan_model::{AttachmentKey, Name, NetworkName, NodeId};
+use tartan_model::{AttachmentKey, Name, NetworkName, NodeId, ObjectName};
 use tartan_policy::{IdentityId, PeerSetId};
 
 /// A part of the desired state that is decided as a unit. Every row (kernel object) belongs to a scope.
@@ -31,6 +31,9 @@ pub enum Scope {
     Identity(IdentityId),
     /// A pod on another node, identified by its address.
     RemotePod(IpAddr),
+    /// The addresses and routes that all Services share.
+    Services,
+    Service(ObjectName),
 }
 
 impl fmt::Display for Scope {
@@ -47,6 +50,8 @@ impl fmt::Display for Scope {
             Scope::PeerSetEntry(id, address) => write!(f, "remote {address} of {id:016x}"),
             Scope::Identity(id) => write!(f, "identity {id:016x}"),
             Scope::RemotePod(address) => write!(f, "pod elsewhere {address}"),
+            Scope::Services => write!(f, "services"),
+            Scope::Service(name) => write!(f, "service {name}"),
         }
     }
 }

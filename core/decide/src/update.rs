@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tartan_model::{
     AttachmentKey, Bandwidth, Cidr, Container, Endpoint, Family, HostPort, IfName, ListName, Mac, Name,
     NatAddress, NetnsPlace, NetworkName, NoUplink, Node, NodeId, NodeName, ObjectName, Path, PathFault,
-    PodName, PolicyName, RouterLink, ServiceAccountName, SleeveEnd, Uplink,
+    PodName, PolicyName, RouterLink, ServiceAccountName, ServiceRole, SleeveEnd, Uplink,
 };
 use tartan_objects::core_v1::{NamespaceObject, PodObject};
 use tartan_objects::endpoint::PublishedEndpoint;
@@ -19,7 +19,7 @@ use tartan_objects::policy::NetworkPolicy;
 use tartan_objects::service::Backend;
 use tartan_paths::PathState;
 
-use crate::{AddressInBlock, AddressRequest, Loan, PeerEncryption, Reservation, Scope, ServiceAddresses};
+use crate::{AddressInBlock, AddressRequest, Loan, PeerEncryption, Reservation, Scope, ServiceUpdate};
 
 /// A change to the cluster, to this node or to its pods. Updates never describe the kernel objects that the agent
 /// manages.
@@ -61,8 +61,7 @@ pub enum Update {
     /// The ranges that Kubernetes assigned to this node (`spec.podCIDRs`). If a pool of the network `default` contains
     /// such a range, this node gets that range and no other block from the pool.
     PodCidrs(Vec<Cidr>),
-    /// The Service addresses for which this node accepts traffic from outside the cluster.
-    Services(ServiceAddresses),
+    Services(ServiceUpdate),
 
     // Other nodes, networks, and the objects that configure them.
     Node(NodeId, Option<Node>),
@@ -158,6 +157,8 @@ pub enum Update {
     Described(AttachmentKey, Description),
     /// Records whether a container's health check has failed, or has not passed yet.
     Unhealthy(AttachmentKey, bool),
+    /// How a container takes part in Services. The age of a declaration is ignored, because the World sets it.
+    Role(AttachmentKey, ServiceRole),
     /// Replaces the host ports of an interface. Docker moves them whenever it chooses another network as a container's gateway.
     HostPorts(AttachmentKey, Vec<HostPort>),
     /// Docker has moved an interface into its container. Carries the network namespace and the interface's name there.

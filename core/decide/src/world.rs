@@ -10,7 +10,7 @@ use crate::policy::inputs::PolicyInputs;
 use crate::update::dirty;
 use crate::{
     AddressInBlock, Allocations, Decision, Effects, LocalNode, Networks, Objects, Peers, PolicyState,
-    Refused, Reservation, Scope, Update, Workloads, apply, decide,
+    Refused, Reservation, Scope, Services, Update, Workloads, apply, decide, services,
 };
 
 /// The agent's knowledge, divided into parts with private fields.
@@ -27,6 +27,7 @@ pub struct World {
     pub ipam: Allocations,
     pub workloads: Workloads,
     pub policy: PolicyState,
+    pub services: Services,
 }
 
 impl World {
@@ -45,6 +46,7 @@ impl World {
             ipam: Allocations::new(id, name),
             workloads: Workloads::new(id),
             policy: PolicyState::new(id),
+            services: Services::default(),
         }
     }
 
@@ -53,14 +55,17 @@ impl World {
     /// # Errors
     /// Only [`Update::Attach`] can be refused. The World is unchanged in that case.
     pub fn apply(&mut self, update: Update) -> Result<Effects, Refused> {
-        apply::dispatch(self, update)
+        self.services.note_update(&update);
+        apply::dispatch(self, update).inspect(|effects| self.services.note_effects(effects))
     }
 
     /// Ends a batch of updates: settles address loans, recompiles policies, and begins a new epoch if a verdict may have changed.
     pub fn finish_batch(&mut self) -> Effects {
         let loans = dirty(borrowing::settle(self));
         let policy = self.update_policy(PolicyState::finish_batch);
-        loans.and(policy).and(dirty(older_agents::update_warnings(self).then_some(Scope::Node)))
+        self.services.note_effects(&loans);
+        let services = dirty(services::finish_batch(self));
+        loans.and(policy).and(services).and(dirty(older_agents::update_warnings(self).then_some(Scope::Node)))
     }
 
     /// Sets an address aside for a container that Docker is about to add. Other pods do not get it until
@@ -94,6 +99,7 @@ impl World {
         let local = self.local.id();
         let mut scopes = self.policy.scopes();
         scopes.insert(Scope::Node);
+        scopes.extend(self.services.scopes());
         let with_blocks = self.ipam.owned_by(&local).iter().map(|(network, _)| network);
         scopes.extend(self.networks.names().chain(with_blocks).cloned().map(Scope::Network));
         scopes.extend(self.peers.iter().map(|node| Scope::Peer(node.id)));
@@ -104,7 +110,7 @@ impl World {
     }
 
     pub(crate) fn policy_inputs(&self) -> PolicyInputs<'_> {
-        let World { local, peers, objects, networks, ipam, workloads, policy: _ } = self;
+        let World { local, peers, objects, networks, ipam, workloads, .. } = self;
         PolicyInputs { local, peers, objects, networks, ipam, workloads }
     }
 
@@ -113,7 +119,7 @@ impl World {
         &mut self,
         update: impl FnOnce(&mut PolicyState, PolicyInputs<'_>) -> T,
     ) -> T {
-        let World { local, peers, objects, networks, ipam, workloads, policy } = self;
+        let World { local, peers, objects, networks, ipam, workloads, policy, .. } = self;
         update(policy, PolicyInputs { local, peers, objects, networks, ipam, workloads })
     }
 }

@@ -87,6 +87,8 @@ codes! {
         ObjectInvalid, ObjectOverwritten, ObjectsRemoved, OtherDefaultRoute, PasswordExposed,
         PodsOutsideClusterCidr, PodsOutsidePools, PodWithoutInterface, PolicyRuleNotUnderstood,
         PoolOutsidePodCidrs, PoolOverlapsRoute, ProfileMissing, ProxyDoesNotAsk, PublishedPortInUse,
+        KubeProxyRulesLeft, KubeProxyRunning, LoadBalancerAnsweredTwice, LoadBalancerNotAnswered, NodesLackServices,
+        ServiceHostSetupFailed, ServiceNotServed,
         RangeFull, RecountWaits, RunsFlannel, SleevePortShut, TierMissing, UnderlayNeedsChecksum,
         UnusedObjectNotUnderstood,
     }

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Cidr, Name};
+use crate::{Cidr, Name, ServiceRole, ServiceState};
 
 /// The addresses at which each node answers questions for containers' names, one a family: link-local (RFC 3927) and unique
 /// local (RFC 4193).
@@ -52,6 +52,8 @@ pub struct Container {
     /// Distinguishes the interfaces of one container, whose gateways and route metrics must differ. The agent assigns it.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub ordinal: u8,
+    #[serde(default, skip_serializing_if = "ServiceRole::is_unknown")]
+    pub role: ServiceRole,
 }
 
 impl Container {
@@ -65,6 +67,7 @@ impl Container {
             is_internal: false,
             extra_addresses: Vec::new(),
             ordinal: 0,
+            role: ServiceRole { state: ServiceState::Unknown, inherited: Vec::new(), declaration: None },
         }
     }
 }

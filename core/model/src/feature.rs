@@ -3,7 +3,7 @@
 use crate::Node;
 
 /// The generation of object kinds and features that this release supports, which its nodes publish.
-pub const KNOWN_KINDS: u32 = 5;
+pub const KNOWN_KINDS: u32 = 6;
 
 /// A capability that agents of some releases lack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,6 +32,8 @@ pub enum Feature {
     Loans,
     /// Small IPPools, multi-hop BGP peers, and the policy peer `nodes`.
     ExtendedCalico,
+    /// `spec.services` and `spec.serviceRanges`.
+    Services,
 }
 
 impl Feature {
@@ -50,6 +52,7 @@ impl Feature {
             | Feature::NodeSourceAddress
             | Feature::Loans
             | Feature::ExtendedCalico => 5,
+            Feature::Services => 6,
         }
     }
 

@@ -18,6 +18,7 @@ mod order;
 mod pool;
 mod port_block;
 mod protocol;
+mod service_role;
 mod sleeve;
 mod uplink;
 mod verdict;
@@ -46,6 +47,7 @@ pub use pool::{
 };
 pub use port_block::PortBlock;
 pub use protocol::{InvalidProtocol, ProtocolNumber};
+pub use service_role::{SERVICE_LABEL, SERVICE_PORTS_LABEL, ServiceDeclaration, ServiceRole, ServiceState};
 pub use sleeve::{Cipher, NoPublicKey, PublicKey, SleeveEnd};
 pub use uplink::{ChoiceError, IfPattern, NoUplink, PatternError, RouterLink, Uplink, UplinkChoice};
 pub use verdict::{Direction, Stage, StageVerdict, Verdict};

@@ -50,6 +50,8 @@ pub struct KubeMeta {
     /// The creation time, in RFC 3339 format.
     #[serde(deserialize_with = "nullable", skip_serializing)]
     pub creation_timestamp: String,
+    #[serde(skip_serializing)]
+    pub deletion_timestamp: Option<String>,
     #[serde(deserialize_with = "nullable", skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
     #[serde(deserialize_with = "nullable", skip_serializing_if = "BTreeMap::is_empty")]

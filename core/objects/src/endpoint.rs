@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tartan_model::{MAX_NAMES, Mac, Name, NetworkName, PodName};
+use tartan_model::{MAX_NAMES, Mac, Name, NetworkName, PodName, ServiceRole};
 use thiserror::Error;
 
 use crate::core_v1::NamedPort;
@@ -46,6 +46,9 @@ pub struct PublishedEndpoint {
     /// address, the later one wins. Before release 0.3.0, agents published this only for layer 2 segments.
     #[serde(skip_serializing_if = "is_zero")]
     pub since_ms: u64,
+    /// How a Docker or podman container takes part in Services. Other pods have none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub role: Option<Box<ServiceRole>>,
 }
 
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde hands over a reference")]
@@ -90,6 +93,8 @@ struct Written {
     mac: Option<Mac>,
     #[serde(default)]
     since_ms: u64,
+    #[serde(default)]
+    role: Option<Box<ServiceRole>>,
 }
 
 impl TryFrom<Written> for PublishedEndpoint {
@@ -106,6 +111,7 @@ impl TryFrom<Written> for PublishedEndpoint {
             unhealthy,
             mac,
             since_ms,
+            role,
         } = written;
         let has_many = addresses.len() > MAX_ADDRESSES || labels.len() > MAX_LABELS;
         if has_many || ports.len() > MAX_PORTS || names.len() > MAX_NAMES {
@@ -126,6 +132,7 @@ impl TryFrom<Written> for PublishedEndpoint {
             unhealthy,
             mac,
             since_ms,
+            role,
         })
     }
 }

@@ -74,6 +74,20 @@ pub struct Annotations {
     /// Whether Istio only logs what a policy would do.
     #[serde(rename = "istio.io/dry-run", default, skip_serializing_if = "Option::is_none")]
     pub istio_dry_run: Option<String>,
+    /// The LoadBalancer addresses that a Service requests, as a JSON list.
+    #[serde(rename = "projectcalico.org/loadBalancerIPs", default, skip_serializing_if = "Option::is_none")]
+    pub load_balancer_ips: Option<String>,
+    /// The pools from which a Service gets its IPv4 LoadBalancer address, as a JSON list.
+    #[serde(rename = "projectcalico.org/ipv4pools", default, skip_serializing_if = "Option::is_none")]
+    pub load_balancer_ipv4_pools: Option<String>,
+    #[serde(rename = "projectcalico.org/ipv6pools", default, skip_serializing_if = "Option::is_none")]
+    pub load_balancer_ipv6_pools: Option<String>,
+    /// When a Service was first applied, in RFC 3339 format. The agent writes it.
+    #[serde(rename = "tartan.dev/created", default, skip_serializing_if = "Option::is_none")]
+    pub created: Option<String>,
+    /// The LoadBalancer addresses that a Service has got, as a JSON list. The agent writes it.
+    #[serde(rename = "tartan.dev/load-balancer-addresses", default, skip_serializing_if = "Option::is_none")]
+    pub load_balancer_addresses: Option<String>,
 }
 
 /// The file and line at which an object begins, written as `FILE:LINE`.

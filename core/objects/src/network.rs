@@ -154,6 +154,14 @@ pub struct Spec {
     /// `uplink`; one that has no value recorded is `block`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node_source_address: Option<NodeSourceAddress>,
+    /// Whether Tartan implements Services, in place of kube-proxy (docs/guides/services.md). Default: a new network
+    /// outside Kubernetes records `true`; one that has no value recorded is `false`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub services: Option<bool>,
+    /// The ranges from which Services get their addresses outside Kubernetes. Default: 10.243.0.0/16, unless a pool
+    /// overlaps it, and fd74:6172:7461:5e::/112.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service_ranges: Option<Vec<Cidr>>,
 }
 
 /// The source address of a node's own connections to pods on the path `direct`.
@@ -326,6 +334,10 @@ pub struct Network {
     pub encryption: Encryption,
     /// True if policies may match HTTP requests, which pods' proxies check with the agent. Requires `policy`.
     pub service_mesh: bool,
+    /// True if Tartan implements Services.
+    pub services: bool,
+    /// The configured ranges for the addresses of Services.
+    pub service_ranges: Vec<Cidr>,
     /// Whether nodes may forward established flows through the BPF flow cache.
     pub fast_path: FastPath,
     /// True if nodes record the pods' connections in the flow log.
@@ -376,6 +388,12 @@ pub enum NetworkError {
     MtuTooSmall(Mtu),
     #[error("spec.serviceMesh: this network enforces no policies; set policy: true")]
     MeshWithoutPolicy,
+    #[error(
+        "spec.serviceRanges: {0} overlaps a pool, or is not a range of ordinary addresses; choose another range"
+    )]
+    ServiceRange(Cidr),
+    #[error("spec.serviceRanges has no effect without Services; set services: true")]
+    RangesWithoutServices,
 }
 
 impl ClusterNetwork {
@@ -409,6 +427,8 @@ impl ClusterNetwork {
             egress_to_node: spec.egress_to_node,
             encryption: spec.encryption.unwrap_or(preset.encryption()),
             service_mesh: spec.service_mesh.unwrap_or(false),
+            services: spec.services.unwrap_or(false),
+            service_ranges: spec.service_ranges.clone().unwrap_or_default(),
             fast_path: spec.fast_path.unwrap_or_default(),
             flow_log: spec.flow_log.unwrap_or_default(),
             node_source_address: spec.node_source_address.unwrap_or_default(),
@@ -435,6 +455,7 @@ impl ClusterNetwork {
         let recorded = stored.map_or(Some(FastPath::Auto), |stored| stored.spec.fast_path);
         self.spec.fast_path = self.spec.fast_path.or(recorded);
         self.spec.flow_log = self.spec.flow_log.or(stored.map_or(Some(true), |stored| stored.spec.flow_log));
+        self.spec.services = self.spec.services.or(stored.and_then(|stored| stored.spec.services));
         let for_calico = (self.spec.preset == Some(Preset::Calico)).then_some(NodeSourceAddress::Uplink);
         let recorded = stored.map_or(for_calico, |stored| stored.spec.node_source_address);
         self.spec.node_source_address = self.spec.node_source_address.or(recorded);
@@ -530,6 +551,18 @@ impl Network {
         }
         if self.service_mesh && !self.policy {
             return Err(NetworkError::MeshWithoutPolicy);
+        }
+        if !self.services && !self.service_ranges.is_empty() {
+            return Err(NetworkError::RangesWithoutServices);
+        }
+        let is_unusable = |range: &&Cidr| {
+            let mut taken = self.ranges().chain([Cidr::multicast(range.family())]);
+            range.first().is_unspecified()
+                || range.first().is_loopback()
+                || taken.any(|it| it.overlaps(range))
+        };
+        if let Some(range) = self.service_ranges.iter().find(is_unusable) {
+            return Err(NetworkError::ServiceRange(*range));
         }
         self.bgp.as_ref().map_or(Ok(()), |bgp| check_peers(&bgp.peers))?;
         if let Some((first, second)) = overlapping(&self.pools) {

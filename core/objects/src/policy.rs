@@ -246,6 +246,16 @@ impl Protocol {
     }
 }
 
+impl From<Protocol> for tartan_model::Protocol {
+    fn from(protocol: Protocol) -> tartan_model::Protocol {
+        match protocol {
+            Protocol::Tcp => tartan_model::Protocol::Tcp,
+            Protocol::Udp => tartan_model::Protocol::Udp,
+            Protocol::Sctp => tartan_model::Protocol::Sctp,
+        }
+    }
+}
+
 impl fmt::Display for Protocol {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {

@@ -1,12 +1,14 @@
-//! Kubernetes Services, which policy rules can refer to, and their backends.
+//! Kubernetes Services and their backends.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use tartan_model::{Cidr, Family};
 
 use crate::calico::{Checked, NamespacedResource, kind};
 use crate::core_v1::CoreVersion;
+use crate::label::shorten;
 use crate::meta::nullable;
 use crate::policy::{PolicyError, Ports, Protocol, is_port_name, port_number};
 use crate::written::{NumberOrText, Whole};
@@ -15,27 +17,80 @@ kind!(ServiceKind { Service });
 
 pub type Service = NamespacedResource<ServiceKind, ServiceSpec, CoreVersion>;
 
-/// The fields of a Service that policies use. Other keys are ignored.
+/// The affinity timeout if none is set, and the longest that Kubernetes allows, in seconds.
+const DEFAULT_AFFINITY_SECONDS: u32 = 10_800;
+const MAX_AFFINITY_SECONDS: u32 = 86_400;
+
+/// The fields of a Service that Tartan uses. Other keys are ignored. Enumerations are kept as text, so that a value from
+/// a later release of Kubernetes does not make the Service unreadable.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "WrittenSpec")]
+#[serde(remote = "Self", rename_all = "camelCase", default)]
 pub struct ServiceSpec {
+    #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
+    pub kind: Option<String>,
     /// The labels that select the backend pods. If empty, the Service's endpoints are managed externally.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "BTreeMap::is_empty")]
     pub selector: BTreeMap<String, String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<ServicePort>,
     /// The cluster IPs. Empty for a headless Service.
-    #[serde(rename = "clusterIPs", skip_serializing_if = "Vec::is_empty")]
+    #[serde(rename = "clusterIPs", deserialize_with = "addresses", skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<IpAddr>,
+    /// `clusterIP`, if it is not an address. `None` is Kubernetes' word for a headless Service.
+    #[serde(rename = "clusterIP", skip_serializing_if = "Option::is_none")]
+    pub no_address: Option<String>,
+    #[serde(rename = "externalIPs", deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    pub external_ips: Vec<String>,
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    pub ip_families: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ip_family_policy: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub internal_traffic_policy: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub external_traffic_policy: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub session_affinity: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub session_affinity_config: Option<AffinityConfig>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub health_check_node_port: Option<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub allocate_load_balancer_node_ports: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub publish_not_ready_addresses: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub load_balancer_class: Option<String>,
+    #[serde(rename = "loadBalancerIP", skip_serializing_if = "Option::is_none")]
+    pub load_balancer_ip: Option<String>,
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    pub load_balancer_source_ranges: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AffinityConfig {
+    #[serde(rename = "clientIP", deserialize_with = "nullable")]
+    client_ip: ClientIpConfig,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ClientIpConfig {
+    timeout_seconds: Option<u32>,
 }
 
 /// A port of a Service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "WrittenPort", into = "WrittenPort")]
 pub struct ServicePort {
+    /// The name by which EndpointSlices refer to the port. It may be empty.
+    pub name: String,
     pub protocol: Protocol,
     /// The port on the Service's own addresses. It is 0 in objects that were stored before this field existed.
     pub port: u16,
+    /// The port on the addresses of nodes, or 0.
+    pub node_port: u16,
     /// The target port on the backend pods, by number or name.
     pub target: Ports,
 }
@@ -50,37 +105,146 @@ pub struct Backend {
     pub port: Option<u16>,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-struct WrittenSpec {
-    #[serde(deserialize_with = "nullable")]
-    selector: BTreeMap<String, String>,
-    #[serde(deserialize_with = "nullable")]
-    ports: Vec<ServicePort>,
-    /// API servers before 1.20 have only this field, not `clusterIPs`. The string `None` means no address.
-    #[serde(rename = "clusterIP")]
-    cluster_ip: Option<String>,
-    #[serde(rename = "clusterIPs")]
-    cluster_ips: Option<Vec<String>>,
+fn addresses<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<IpAddr>, D::Error> {
+    let texts: Vec<String> = nullable(deserializer)?;
+    Ok(texts.iter().filter_map(|address| address.parse().ok()).collect())
 }
 
-impl From<WrittenSpec> for ServiceSpec {
-    fn from(written: WrittenSpec) -> ServiceSpec {
-        let WrittenSpec { selector, ports, cluster_ip, cluster_ips } = written;
-        let addresses = cluster_ips.unwrap_or_else(|| cluster_ip.into_iter().collect());
-        let addresses = addresses.iter().filter_map(|address| address.parse().ok()).collect();
-        ServiceSpec { selector, ports, addresses }
+impl Serialize for ServiceSpec {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        ServiceSpec::serialize(self, serializer)
     }
+}
+
+impl<'de> Deserialize<'de> for ServiceSpec {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<ServiceSpec, D::Error> {
+        let mut spec = ServiceSpec::deserialize(deserializer)?;
+        // Files, and API servers before 1.20, may have only `clusterIP`.
+        let first = spec.no_address.as_ref().and_then(|text| text.parse::<IpAddr>().ok());
+        spec.no_address.take_if(|text| text.is_empty() || first.is_some());
+        spec.addresses.extend(first.filter(|_| spec.addresses.is_empty()));
+        Ok(spec)
+    }
+}
+
+impl ServiceSpec {
+    /// Returns the families that `ipFamilies` lists, the primary one first.
+    pub fn families(&self) -> Vec<Family> {
+        self.ip_families.iter().map(|name| if name == "IPv6" { Family::Ipv6 } else { Family::Ipv4 }).collect()
+    }
+
+    /// Returns true if the Service is meant to have no address.
+    pub fn is_headless(&self) -> bool {
+        self.no_address.as_deref() == Some("None") || self.kind.as_deref() == Some("ExternalName")
+    }
+
+    pub fn is_load_balancer(&self) -> bool {
+        self.kind.as_deref() == Some("LoadBalancer")
+    }
+
+    /// Returns true if each port gets a node port, even if it requests none.
+    pub fn needs_node_ports(&self) -> bool {
+        (self.is_load_balancer() || self.kind.as_deref() == Some("NodePort"))
+            && self.allocate_load_balancer_node_ports != Some(false)
+    }
+
+    pub fn is_internally_local(&self) -> bool {
+        self.internal_traffic_policy.as_deref() == Some("Local")
+    }
+
+    pub fn is_externally_local(&self) -> bool {
+        self.external_traffic_policy.as_deref() == Some("Local")
+    }
+
+    /// Returns the timeout of session affinity, or `None` if the Service has none.
+    pub fn affinity_seconds(&self) -> Option<u32> {
+        let configured = self.session_affinity_config.and_then(|config| config.client_ip.timeout_seconds);
+        (self.session_affinity.as_deref() == Some("ClientIP"))
+            .then(|| configured.unwrap_or(DEFAULT_AFFINITY_SECONDS))
+    }
+
+    /// Returns the valid ranges of `loadBalancerSourceRanges`.
+    pub fn source_ranges(&self) -> impl Iterator<Item = Cidr> {
+        self.load_balancer_source_ranges.iter().filter_map(|text| source_range(text))
+    }
+
+    /// Returns the first mistake for which an API server would reject the Service.
+    pub fn problem(&self) -> Option<String> {
+        let words: [(&str, &Option<String>, &[&str]); 5] = [
+            ("type", &self.kind, &["ClusterIP", "NodePort", "LoadBalancer", "ExternalName"]),
+            (
+                "ipFamilyPolicy",
+                &self.ip_family_policy,
+                &["SingleStack", "PreferDualStack", "RequireDualStack"],
+            ),
+            ("internalTrafficPolicy", &self.internal_traffic_policy, &["Cluster", "Local"]),
+            ("externalTrafficPolicy", &self.external_traffic_policy, &["Cluster", "Local"]),
+            ("sessionAffinity", &self.session_affinity, &["None", "ClientIP"]),
+        ];
+        let invalid = |key: &str, value: &str, expected: &str| {
+            format!("spec.{key} has {:?}; use {expected}", shorten(value))
+        };
+        let word = |(key, value, allowed): &(&str, &Option<String>, &[&str])| {
+            value
+                .as_deref()
+                .filter(|value| !allowed.contains(value))
+                .map(|value| invalid(key, value, &allowed.join(" or ")))
+        };
+        let in_list = |key: &str, all: &[String], expected: &str, is_valid: fn(&str) -> bool| {
+            all.iter().find(|value| !is_valid(value)).map(|value| invalid(key, value, expected))
+        };
+        let distinct: BTreeSet<(Protocol, u16)> =
+            self.ports.iter().map(|port| (port.protocol, port.port)).collect();
+        let is_external = self.is_load_balancer() || self.kind.as_deref() == Some("NodePort");
+        let rules = [
+            (self.ports.is_empty() && !self.is_headless(), "spec.ports is empty; list the Service's ports"),
+            (distinct.len() < self.ports.len(), "spec.ports has the same port and protocol twice"),
+            (
+                !is_external && self.ports.iter().any(|port| port.node_port != 0),
+                "nodePort needs the type NodePort or LoadBalancer",
+            ),
+            (
+                self.affinity_seconds().is_some_and(|it| !(1..=MAX_AFFINITY_SECONDS).contains(&it)),
+                "timeoutSeconds must be from 1 to 86400",
+            ),
+        ];
+        (words.iter().find_map(word))
+            .or_else(|| {
+                in_list("clusterIP", self.no_address.as_slice(), "an IP address or None", |it| it == "None")
+            })
+            .or_else(|| {
+                in_list("ipFamilies", &self.ip_families, "IPv4 or IPv6", |it| ["IPv4", "IPv6"].contains(&it))
+            })
+            .or_else(|| {
+                in_list("externalIPs", &self.external_ips, "an IP address", |it| it.parse::<IpAddr>().is_ok())
+            })
+            .or_else(|| {
+                in_list("loadBalancerSourceRanges", &self.load_balancer_source_ranges, "a CIDR", |it| {
+                    source_range(it).is_some()
+                })
+            })
+            .or_else(|| rules.iter().find(|(is_broken, _)| *is_broken).map(|(_, message)| (*message).into()))
+    }
+}
+
+/// Parses a range as Kubernetes does, which tolerates spaces and host bits.
+fn source_range(text: &str) -> Option<Cidr> {
+    let (address, length) = text.trim().split_once('/')?;
+    Cidr::containing(address.parse().ok()?, length.parse().ok()?)
 }
 
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct WrittenPort {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name: Option<String>,
     protocol: Option<Protocol>,
     #[serde(skip_serializing_if = "Option::is_none")]
     port: Option<Whole>,
     #[serde(skip_serializing_if = "Option::is_none")]
     target_port: Option<NumberOrText>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    node_port: Option<Whole>,
 }
 
 impl TryFrom<WrittenPort> for ServicePort {
@@ -96,7 +260,12 @@ impl TryFrom<WrittenPort> for ServicePort {
             Some(NumberOrText::Text(name)) if !name.is_empty() => return Err(PolicyError::port(&name)),
             _ => number(port.into())?,
         };
-        Ok(ServicePort { protocol: written.protocol.unwrap_or_default(), port, target })
+        let node_port = written
+            .node_port
+            .filter(|Whole(port)| *port != 0)
+            .map_or(Ok(0), |Whole(port)| port_number(port))?;
+        let (name, protocol) = (written.name.unwrap_or_default(), written.protocol.unwrap_or_default());
+        Ok(ServicePort { name, protocol, port, node_port, target })
     }
 }
 
@@ -107,8 +276,15 @@ impl From<ServicePort> for WrittenPort {
             Ports::Named(name) => Some(NumberOrText::Text(name)),
             Ports::All => None,
         };
-        let own = Some(port.port).filter(|port| *port != 0);
-        WrittenPort { protocol: Some(port.protocol), port: own.map(|port| Whole(port.into())), target_port }
+        let number = |port: u16| (port != 0).then(|| Whole(port.into()));
+        let name = Some(port.name).filter(|name| !name.is_empty());
+        WrittenPort {
+            name,
+            protocol: Some(port.protocol),
+            port: number(port.port),
+            target_port,
+            node_port: number(port.node_port),
+        }
     }
 }
 

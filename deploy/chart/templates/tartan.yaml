@@ -296,6 +296,22 @@ spec:
           seccompProfile: {type: RuntimeDefault}
         volumeMounts:
         - {name: cni-plugins, mountPath: /opt/cni/bin}
+{{- if .Values.network.services }}
+      # Without kube-proxy, the agent cannot use the API server's cluster IP before it has reached the server.
+      - name: find-api-server
+        image: {{ toJson .Values.image }}
+        command: [tartan, find-api-server, /host/kubelet]
+        resources: {{ toJson .Values.resources }}
+        securityContext:
+          seLinuxOptions: {type: spc_t}
+          capabilities: {drop: [ALL]}
+          allowPrivilegeEscalation: false
+          readOnlyRootFilesystem: true
+          seccompProfile: {type: RuntimeDefault}
+        volumeMounts:
+        - {name: kubelet, mountPath: /host/kubelet, readOnly: true}
+        - {name: state, mountPath: /var/lib/tartan}
+{{- end }}
       - name: create-network
         image: {{ toJson .Values.image }}
         command: [tartan, create-network, /etc/tartan/network.yaml]
@@ -336,6 +352,12 @@ spec:
 {{- if .Values.interface }}
         - name: TARTAN_INTERFACE
           value: {{ toJson .Values.interface }}
+{{- end }}
+{{- if .Values.nodePortAddresses }}
+        - {name: TARTAN_NODE_PORT_ADDRESSES, value: {{ toJson .Values.nodePortAddresses }} }
+{{- end }}
+{{- if .Values.externalIpRanges }}
+        - {name: TARTAN_EXTERNAL_IP_RANGES, value: {{ toJson .Values.externalIpRanges }} }
 {{- end }}
 {{- if .Values.flowMetrics }}
         - {name: TARTAN_FLOW_METRICS, value: "true"}
@@ -434,6 +456,10 @@ spec:
         hostPath: {path: /sys/fs/bpf}
       - name: tun
         hostPath: {path: /dev/net, type: DirectoryOrCreate}
+{{- if .Values.network.services }}
+      - name: kubelet
+        hostPath: {path: {{ toJson .Values.kubeletConfigDir }}, type: DirectoryOrCreate}
+{{- end }}
       - name: secret-encryption
         secret: {secretName: encryption, defaultMode: 0400, optional: true}
 {{- range .Values.secrets }}

@@ -11,5 +11,6 @@ mod server;
 pub use exchange::{AnyError, exchange};
 pub use listen::{Listen, NotLocal};
 pub use server::{
-    Handler, Head, HttpError, Limits, MAX_CONNECTIONS, MAX_HEAD, Reply, Serving, serve, serve_within,
+    Handler, Head, HttpError, Limits, MAX_CONNECTIONS, MAX_HEAD, Reply, Serving, serve, serve_on,
+    serve_within,
 };

@@ -185,8 +185,26 @@ pub fn serve_within(
             (Bound::Tcp(listener), None)
         }
     };
+    start(bound, name, handler, limits)
+}
+
+/// Like [`serve`], on a socket that other machines may reach.
+///
+/// # Errors
+/// Fails if the server's thread cannot be started.
+pub fn serve_on(listener: TcpListener, handler: Arc<dyn Handler>) -> Result<Serving, HttpError> {
+    listener.set_nonblocking(true).map_err(HttpError::Start)?;
+    start(Bound::Tcp(listener), None, handler, Limits::default())
+}
+
+fn start(
+    bound: Bound,
+    name: Option<SocketName>,
+    handler: Arc<dyn Handler>,
+    limits: Limits,
+) -> Result<Serving, HttpError> {
     let address = match &bound {
-        Bound::Tcp(listener) => Some(listener.local_addr().map_err(bind)?),
+        Bound::Tcp(listener) => Some(listener.local_addr().map_err(HttpError::Start)?),
         Bound::Unix(_) => None,
     };
     let runtime = tokio::runtime::Builder::new_current_thread()

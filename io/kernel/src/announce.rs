@@ -19,10 +19,10 @@ use crate::marks::LOOPBACK;
 use crate::read::LinkInfo;
 use crate::{Request, message, sys};
 
-const BROADCAST: [u8; 6] = [0xff; 6];
+pub(crate) const BROADCAST: [u8; 6] = [0xff; 6];
 /// The all-nodes multicast address (RFC 4291, section 2.7.1) and its MAC address (RFC 2464, section 7).
-const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
-const ALL_NODES_MAC: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
+pub(crate) const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+pub(crate) const ALL_NODES_MAC: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
 
 /// Sends address announcements and remembers which node addresses were already announced.
 #[derive(Debug, Default)]
@@ -36,7 +36,7 @@ pub(crate) struct Announcer {
 
 /// The owner of an address, which determines the Router flag of a neighbor advertisement (RFC 4861, section 4.4).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum AddressOwner {
+pub(crate) enum AddressOwner {
     Pod,
     /// A node forwards packets, so it advertises itself as a router.
     Node,
@@ -104,14 +104,14 @@ impl Announcer {
 }
 
 /// Builds an ARP announcement (RFC 5227, section 2.3).
-fn arp(mac: Mac, address: Ipv4Addr) -> Vec<u8> {
+pub(crate) fn arp(mac: Mac, address: Ipv4Addr) -> Vec<u8> {
     const REQUEST_FOR_IPV4: [u8; 8] = [0, 1, 8, 0, 6, 4, 0, 1];
     let (mac, address) = (mac.bytes(), address.octets());
     [&BROADCAST[..], &mac, &[8, 6], &REQUEST_FOR_IPV4, &mac, &address, &[0; 6], &address].concat()
 }
 
 /// Builds an unsolicited neighbor advertisement with the Override flag (RFC 4861, sections 4.4 and 7.2.6).
-fn advertisement(mac: Mac, address: Ipv6Addr, owner: AddressOwner) -> Vec<u8> {
+pub(crate) fn advertisement(mac: Mac, address: Ipv6Addr, owner: AddressOwner) -> Vec<u8> {
     const ADVERTISEMENT: u8 = 136;
     const ROUTER: u8 = 0x80;
     const OVERRIDE: u8 = 0x20;

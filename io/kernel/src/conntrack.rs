@@ -112,13 +112,14 @@ struct ConntrackKey {
 
 /// The destination of a tracked connection, before and after DNAT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Flow {
+pub struct Flow {
     /// IP protocol number.
-    pub(crate) protocol: u8,
+    pub protocol: u8,
     /// The original destination, to which the first packet was sent.
-    pub(crate) to: SocketAddr,
+    pub to: SocketAddr,
     /// The source of the replies. It differs from `to` if the destination was translated.
-    pub(crate) server: SocketAddr,
+    pub server: SocketAddr,
+    pub has_reply: bool,
 }
 
 impl Flow {
@@ -126,7 +127,13 @@ impl Flow {
     fn read(body: &[u8]) -> Option<Flow> {
         let (_, protocol, to) = parse_tuple(wire::find(body, CTA_TUPLE_ORIG)?)?;
         let (server, ..) = parse_tuple(wire::find(body, CTA_TUPLE_REPLY)?)?;
-        Some(Flow { protocol, to, server })
+        let status = wire::find(body, CTA_STATUS).and_then(wire::be_u32);
+        Some(Flow {
+            protocol,
+            to,
+            server,
+            has_reply: status.is_none_or(|status| status & IPS_SEEN_REPLY != 0),
+        })
     }
 }
 
@@ -137,6 +144,14 @@ impl Flow {
 /// Fails if the entries cannot be dumped or deleted.
 pub fn forget_redirected(destinations: &[SocketAddr]) -> Result<(), KernelError> {
     Conntrack::open()?.delete_matching(&|flow| destinations.contains(&flow.to) && flow.server != flow.to)
+}
+
+/// Deletes the conntrack entries that match a predicate, in one streamed pass over the table.
+///
+/// # Errors
+/// Fails if the entries cannot be dumped or deleted.
+pub fn forget_flows(should_delete: &dyn Fn(Flow) -> bool) -> Result<(), KernelError> {
+    Conntrack::open()?.delete_matching(should_delete)
 }
 
 /// Parses a conntrack entry if it is active: TCP that is open in at least one direction, or UDP that has seen a reply.

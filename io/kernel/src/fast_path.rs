@@ -179,7 +179,7 @@ impl FastPath {
     fn hand_back_connections(&mut self, node: &Node<'_>) -> Result<(), KernelError> {
         let has_former_sysctls = self.has_taken_over
             && !mem::replace(&mut self.has_restored_sysctls, true)
-            && FORMER_SYSCTLS.iter().any(|key| node.settings.before(key).is_some());
+            && node.settings.before(&SysctlKey::TcpIgnoreInvalidRst).is_some();
         let is_abandoned = mem::take(&mut self.has_abandoned_connections);
         if has_former_sysctls {
             Conntrack::open_in(node.netns)?.forget_sequence_numbers(Outdated::All)?;

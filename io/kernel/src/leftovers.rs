@@ -23,7 +23,7 @@ use crate::message::{self, OWNER_PROTOCOL, family as wire_family};
 use crate::nft::docker;
 use crate::read::{LinkInfo, interface_address};
 use crate::xfrm::Xfrm;
-use crate::{Batch, KernelError, Nftables, Refused, Request, Rtnl, tables, tc, write};
+use crate::{Batch, KernelError, Nftables, Refused, Request, Rtnl, address_proxy, tables, tc, write};
 
 /// The range reserved for the priorities of Tartan's routing rules and for the IDs of its extra routing tables.
 const RULE_PRIORITIES: std::ops::RangeInclusive<u32> = 8400..=8499;
@@ -94,6 +94,14 @@ impl Leftovers {
             found.extend(self.neighbors(family, &ours)?);
             found.extend(self.addresses(family, &all)?);
         }
+        found.extend(address_proxy::own_entries(&mut self.rtnl)?.into_iter().map(|(link, address)| {
+            Leftover {
+                description: format!("proxy neighbor {address}"),
+                removal: Removal::Request(Box::new(RouteNetlinkMessage::DelNeighbour(address_proxy::entry(
+                    link, address,
+                )))),
+            }
+        }));
         found.extend(ours.iter().map(|(index, name)| Leftover {
             description: format!("link {name}"),
             removal: Removal::Link(*index),

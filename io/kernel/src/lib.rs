@@ -7,6 +7,7 @@
 //!
 //! The crate runs no external programs and needs no async runtime. Request sockets block; notification sockets do not.
 
+mod address_proxy;
 mod announce;
 mod apply;
 pub mod buffers;
@@ -33,6 +34,7 @@ mod read;
 mod route_dependencies;
 mod routes;
 mod rtnl;
+mod services;
 mod sockets;
 #[allow(unsafe_code, reason = "system calls that no library wraps")]
 mod sys;
@@ -50,8 +52,10 @@ use std::io;
 
 use thiserror::Error;
 
+pub use address_proxy::{AddressProxy, Heard};
 pub use conntrack::{
-    ClientLookup, ConnectionEvents, ConnectionTable, Cutoff, FlowLogError, Sweep, forget_redirected,
+    ClientLookup, ConnectionEvents, ConnectionTable, Cutoff, Flow, FlowLogError, Sweep, forget_flows,
+    forget_redirected,
 };
 pub use denials::DenialLog;
 pub use echo::{EchoSockets, IcmpMessage, VxlanEcho};
@@ -65,7 +69,7 @@ pub use marks::{Marks, PROTOCOL, supports_address_protocol};
 pub use netns::NetnsError;
 pub use nft::{Batch, ForeignLimit, Nftables, dropping_input_chains};
 pub use packet::PacketSocket;
-pub use previous_network::PreviousNetwork;
+pub use previous_network::{PreviousNetwork, remove_kube_proxy_rules};
 pub use rtnl::{Dump, Message, Messages, Refused, Request, Rtnl};
 pub use tartan_bpf::{BpfError, CacheUsage, CachedBytes, Denied, FOLDER as PROGRAMS, Pins};
 pub use tcp::TcpConnection;

@@ -29,7 +29,7 @@ impl PacketSocket {
         let opened = netns::run_in(netns, || {
             // With protocol 0, the socket receives nothing until it is bound to the interface.
             let socket = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None)?;
-            sys::bind_packet(socket.as_fd(), index)?;
+            sys::bind_packet(socket.as_fd(), index, libc::ETH_P_ALL)?;
             Ok(PacketSocket(socket))
         })?;
         opened.map_err(KernelError::Socket)

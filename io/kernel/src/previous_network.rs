@@ -101,6 +101,21 @@ impl PreviousNetwork {
     }
 }
 
+/// Deletes kube-proxy's tables, chains and rules from nftables in one transaction, and returns their number.
+///
+/// # Errors
+/// Fails if they cannot be read or deleted.
+pub fn remove_kube_proxy_rules() -> Result<usize, KernelError> {
+    let mut nft = Nftables::open()?;
+    let rules = previous_network::plan_for_kube_proxy(&mut nft)?;
+    match nft.commit(&rules.batch).err().into_iter().flatten().next() {
+        Some((_, source)) => {
+            Err(KernelError::Refused { action: "remove", object: "kube-proxy's rules".into(), source })
+        }
+        None => Ok(rules.descriptions.len()),
+    }
+}
+
 /// Returns the request that deletes a route, if it leads into the pods' ranges.
 fn route_removal(message: RouteNetlinkMessage, ranges: &[Cidr]) -> Option<(String, Request)> {
     let RouteNetlinkMessage::NewRoute(route) = message else { return None };

@@ -23,6 +23,8 @@ use tokio_rustls::TlsConnector;
 
 /// The folder in which the kubelet puts the token and the authority's certificate.
 const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+/// How long each further address gets to answer.
+const CONNECT_TIME: Duration = Duration::from_millis(1500);
 /// How long one request may take.
 const REQUEST_TIME: Duration = Duration::from_secs(10);
 
@@ -33,6 +35,8 @@ pub struct ApiServer {
     port: u16,
     /// The folder with `token` and `ca.crt`. Both are read for each request, because the kubelet replaces the token every hour.
     account: PathBuf,
+    /// Further addresses of the server, each `HOST:PORT`, which are tried first.
+    addresses: Vec<String>,
 }
 
 /// Why the API server did not do what it was asked.
@@ -87,7 +91,16 @@ impl ApiServer {
 
     /// An API server, and the folder with the service account's files `token` and `ca.crt`.
     pub fn new(host: String, port: u16, account: PathBuf) -> ApiServer {
-        ApiServer { host, port, account }
+        ApiServer { host, port, account, addresses: Vec::new() }
+    }
+
+    /// Adds the addresses in these files, which have one `HOST:PORT` per line.
+    #[must_use]
+    pub fn also_at(mut self, files: &[PathBuf]) -> ApiServer {
+        for text in files.iter().filter_map(|file| fs::read_to_string(file).ok()) {
+            self.addresses.extend(text.lines().map(str::to_owned));
+        }
+        self
     }
 
     /// Returns the server's name or address.
@@ -169,8 +182,15 @@ impl ApiServer {
         let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
         let config = config.with_root_certificates(roots).with_no_client_auth();
         let name = ServerName::try_from(self.host.clone())?;
-        let stream = TcpStream::connect((self.host.as_str(), self.port)).await?;
-        let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
+        let connector = TlsConnector::from(Arc::new(config));
+        for address in &self.addresses {
+            let connect = async { connector.connect(name.clone(), TcpStream::connect(address).await?).await };
+            if let Ok(Ok(stream)) = timeout(CONNECT_TIME, connect).await {
+                return exchange(stream, request).await;
+            }
+        }
+        let stream =
+            connector.connect(name, TcpStream::connect((self.host.as_str(), self.port)).await?).await?;
         exchange(stream, request).await
     }
 

@@ -51,10 +51,15 @@ impl KubeClient {
     /// # Errors
     /// When no API server could be asked with this configuration.
     pub fn open(config: &KubeConfig) -> Result<KubeClient, ConfigError> {
+        let files = if let KubeConfig::InCluster { address_files } = config {
+            address_files.clone()
+        } else {
+            Vec::new()
+        };
         let config = config.load()?;
         let server = place(&config.cluster_url).into();
         let runtime = Runtime::start("store-kube").map_err(ConfigError::Thread)?;
-        let client = runtime.wait(async move { connect(&config) });
+        let client = runtime.wait(async move { connect(&config, files) });
         let client =
             client.unwrap_or_else(|| Err(ConfigError::Thread(std::io::ErrorKind::BrokenPipe.into())))?;
         Ok(KubeClient { api: Api::new(client), runtime: Arc::new(runtime), server })

@@ -11,7 +11,10 @@ use thiserror::Error;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KubeConfig {
     /// As the environment of a pod and the files of its service account say.
-    InCluster,
+    InCluster {
+        /// Files with further addresses of the server, one `HOST:PORT` per line. They are read for each connection.
+        address_files: Vec<PathBuf>,
+    },
     /// As a kubeconfig says.
     File(PathBuf),
 }

@@ -3,18 +3,21 @@
 //! `kube` would open one for each watch, which an API server with thousands of agents has to pay for. It provides the
 //! credentials, except for a [token in a file](crate::token).
 
+use std::hash::{BuildHasher, RandomState};
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use http::Request;
 use http::header::AUTHORIZATION;
+use http::{Request, Uri};
 use hyper_rustls::{FixedServerNameResolver, HttpsConnectorBuilder};
 use hyper_util::client::legacy;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use kube::client::{Body, ConfigExt};
 use kube::{Client, Config};
-use tower::{BoxError, ServiceBuilder};
+use tower::{BoxError, ServiceBuilder, ServiceExt};
 
 use crate::ConfigError;
 use crate::token::TokenFile;
@@ -26,8 +29,24 @@ const CONNECT: Duration = Duration::from_secs(2);
 const PING: Duration = Duration::from_secs(10);
 const PONG: Duration = Duration::from_secs(5);
 
+/// Returns the addresses to dial. Each attempt starts with another one, in case one accepts connections but is no API server.
+fn addresses(configured: Uri, files: &[PathBuf], attempt: usize) -> Vec<Uri> {
+    let mut all = Vec::new();
+    for text in files.iter().filter_map(|file| std::fs::read_to_string(file).ok()) {
+        let mut listed: Vec<Uri> =
+            text.lines().filter_map(|address| format!("https://{address}").parse().ok()).collect();
+        // Spread the agents over the servers.
+        listed.sort_by_cached_key(|_| RandomState::new().hash_one(()));
+        all.extend(listed);
+    }
+    all.push(configured);
+    let first = attempt % all.len();
+    all.rotate_left(first);
+    all
+}
+
 /// Sets up the connection, which is made with the first request. It has to be called on a runtime.
-pub(crate) fn connect(config: &Config) -> Result<Client, ConfigError> {
+pub(crate) fn connect(config: &Config, address_files: Vec<PathBuf>) -> Result<Client, ConfigError> {
     let credentials = |error| ConfigError::Credentials(Box::new(error));
     let mut tcp = HttpConnector::new();
     // It is asked for addresses of `https`, too.
@@ -40,7 +59,23 @@ pub(crate) fn connect(config: &Config) -> Result<Client, ConfigError> {
         let name = name.clone().try_into().map_err(|_| ConfigError::ServerName(name.clone()))?;
         builder = builder.with_server_name_resolver(FixedServerNameResolver::new(name));
     }
-    let connector = builder.enable_all_versions().wrap_connector(tcp);
+    // TLS verifies the configured name, whichever address is dialed.
+    let attempts = Arc::new(AtomicUsize::new(0));
+    let dial = tower::service_fn(move |uri: Uri| {
+        let (tcp, addresses) =
+            (tcp.clone(), addresses(uri, &address_files, attempts.fetch_add(1, Ordering::Relaxed)));
+        Box::pin(async move {
+            let mut last: BoxError = "no address".into();
+            for address in addresses {
+                match tcp.clone().oneshot(address).await {
+                    Ok(stream) => return Ok(stream),
+                    Err(error) => last = error.into(),
+                }
+            }
+            Err(last)
+        })
+    });
+    let connector = builder.enable_all_versions().wrap_connector(dial);
     let client: legacy::Client<_, Body> = legacy::Client::builder(TokioExecutor::new())
         .timer(TokioTimer::new())
         .pool_timer(TokioTimer::new())

@@ -132,6 +132,7 @@ impl TestAgent {
             public_addresses: Vec::new(),
         };
         let parts = Parts {
+            services: tartan_decide::ServiceSettings::default(),
             swept_file: None,
             identity: self.identity.clone(),
             uplink,

@@ -3,6 +3,7 @@
 #[cfg(test)]
 mod chart;
 mod cluster_pools;
+mod find_api_server;
 mod first_network;
 mod helm_history;
 mod install_cni;
@@ -18,6 +19,7 @@ mod template;
 mod values;
 mod verdict;
 
+pub(crate) use find_api_server::{FindApiServer, find_api_server};
 pub(crate) use first_network::{CreateNetwork, create_network};
 pub(crate) use install_cni::{InstallCni, install_cni, install_plugin};
 pub(crate) use manifest::{Manifest, print_manifest};

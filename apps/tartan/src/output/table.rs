@@ -13,6 +13,7 @@ mod mesh;
 mod nodes;
 mod objects;
 mod policies;
+mod services;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;

@@ -35,9 +35,7 @@ use crate::api::confirmation::AbsentNodes;
 use crate::api::flow_keeper::FlowKeeper;
 use crate::api::flows::FlowQueries;
 use crate::api::test_packet::TestPacket;
-use crate::cluster::{
-    ClusterBackend, LeaveRequest, Members, MeshControl, RemoveNodeError, ServiceTargets, Unconfirmed,
-};
+use crate::cluster::{ClusterBackend, LeaveRequest, Members, MeshControl, RemoveNodeError, Unconfirmed};
 use crate::config::Config;
 use crate::containers::Containers;
 use crate::event::{Event, Inbox};
@@ -48,7 +46,12 @@ use crate::metrics::Metrics;
 use crate::pods::PodRequest;
 use crate::query::{ClusterHealth, NetworkProposal, View};
 use crate::reply::{Reply, failure};
+use crate::services::kube_proxy;
+use crate::state::unix_micros;
 use crate::state::{affects_conditions, is_current};
+use tartan_decide::query::ServiceTargets;
+use tartan_objects::object::PolicyObject;
+use tartan_objects::service::Service;
 
 /// Maximum time to wait for the event loop. The CNI plugin gives up after 30 s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
@@ -136,6 +139,11 @@ impl SocketApi {
             Request::ExplainWithProbe(asked) => Ok(ok(&self.explain_with_probe(&asked)?)),
             Request::Ipam => self.ask(Needs::NOTHING, |view| Ok(view.ipam())),
             Request::Routes => self.ask(Needs::NOTHING, |view| Ok(view.routes())),
+            Request::Services => self.ask(Needs::NOTHING, |view| view.services()),
+            Request::RemoveKubeProxyRules => {
+                self.answer(Needs::STATUS, kube_proxy::check_removal)?;
+                Ok(ok(&kube_proxy::remove_rules()?))
+            }
             Request::BgpPeers => self.ask(Needs::NOTHING, |view| Ok(view.bgp_peers())),
             Request::BgpRoutes { range } => {
                 let query = self.answer(Needs::NOTHING, move |view| {
@@ -283,7 +291,15 @@ impl SocketApi {
     /// The Service lookup is slow, so it runs in this thread. If the store is unreachable, the address is evaluated as
     /// given, because users need `explain` most during outages.
     fn explain_known(&self, asked: Explain) -> Result<Explanation, Failure> {
+        let copy = asked.clone();
+        let (own, has_services) = self.answer(Needs::NOTHING, move |view| {
+            Ok((
+                query::service_targets(view.state.world(), &copy),
+                view.state.world().services.table().is_some(),
+            ))
+        })?;
         let (service, hint) = match asked.destination {
+            _ if has_services => (own, None),
             Party::Address(address) => match self.service_at(address, &asked) {
                 Err(Failure { code: FailureCode::Store, message }) => {
                     let hint = format!("if {address} is a Service address, try again later: {message}");
@@ -383,6 +399,7 @@ impl SocketApi {
                 proposal.conflict(view).map(invalid).map_or(Ok(()), Err)
             })?;
         }
+        self.complete_services(&mut objects)?;
         let apply = |object: &mut Object| {
             self.complete(object)?;
             let action = self.cluster.put(object)?;
@@ -421,6 +438,25 @@ impl SocketApi {
         absentees.conclude(late)
     }
 
+    /// Assigns addresses and node ports to the Services among the objects.
+    fn complete_services(&self, objects: &mut [Object]) -> Result<(), Failure> {
+        let mut services: Vec<&mut Service> = (objects.iter_mut())
+            .filter_map(|object| {
+                if let Object::Policy(PolicyObject::Service(service)) = object { Some(service) } else { None }
+            })
+            .collect();
+        let mut copies: Vec<Service> = services.iter().map(|service| (**service).clone()).collect();
+        if !copies.is_empty() {
+            let completed = self.answer(Needs::NOTHING, move |view| {
+                query::complete_services(view.state.world(), &mut copies, unix_micros() / 1000)
+                    .map(|()| copies)
+                    .map_err(invalid)
+            })?;
+            services.iter_mut().zip(completed).for_each(|(service, completed)| **service = completed);
+        }
+        Ok(())
+    }
+
     /// Fills in the settings of a ClusterNetwork that are chosen at its first write, keeping those already stored.
     fn complete(&self, object: &mut Object) -> Result<(), Failure> {
         let name = object.name();
@@ -435,6 +471,9 @@ impl SocketApi {
         });
         network.complete(stored);
         network.record_defaults(stored);
+        if stored.is_none() && !self.cluster.reports_own_pods() {
+            network.spec.services.get_or_insert(true);
+        }
         Ok(())
     }
 

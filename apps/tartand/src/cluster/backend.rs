@@ -5,7 +5,7 @@
 //! commands.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use tartan_api::mesh::MeshStatus;
 use tartan_api::rpc::Failure;
 use tartan_api::verb::{Action, ConditionRow, LeaveResult, ReleasedBlock};
+use tartan_decide::query::ServiceTargets;
 use tartan_decide::{Claim, Loan, Update};
 use tartan_model::{AttachmentKey, Cidr, Name, NetworkName, Node, NodeCondition, NodeId, ProtocolNumber};
 use tartan_objects::calico::IpPool;
@@ -217,15 +218,6 @@ pub struct Unconfirmed {
     pub late: Vec<String>,
     /// Nodes whose agents do not respond.
     pub absent: Vec<NodeId>,
-}
-
-/// The destinations of connections to one port of a Service.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ServiceTargets {
-    /// The Service's namespace and name, such as `shop/web`.
-    pub service: String,
-    /// The endpoints that are ready.
-    pub endpoints: BTreeSet<SocketAddr>,
 }
 
 /// The reason why [`ClusterBackend::remove_node`] did not remove a node.

@@ -29,7 +29,7 @@ pub use admission::{Proposal, Refusal, Revision, Verdict};
 pub use backend::{
     BarrierAck, BarrierId, ClusterBackend, ClusterCommand, ClusterEvent, ClusterNote, Degradations,
     EventSink, IdentityTaken, KnownNode, KnownNodes, KubeFindings, LeaveDecision, Members, MeshControl,
-    MeshCounters, MeshDrops, NodeHealth, OwnEntry, RemoveNodeError, ServiceTargets, Unconfirmed,
+    MeshCounters, MeshDrops, NodeHealth, OwnEntry, RemoveNodeError, Unconfirmed,
 };
 pub use leave::LeaveRequest;
 pub use start::start;

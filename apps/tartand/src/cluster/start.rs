@@ -39,7 +39,9 @@ fn join(
         #[cfg(feature = "kubernetes")]
         StoreUrl::Kubernetes(file) => {
             use tartan_store_kube::KubeConfig;
-            let kubeconfig = file.clone().map_or(KubeConfig::InCluster, KubeConfig::File);
+            let address_files =
+                tartan_api::api_servers::files(&config.state_dir, |name| std::env::var(name).ok());
+            let kubeconfig = file.clone().map_or(KubeConfig::InCluster { address_files }, KubeConfig::File);
             return Ok(super::kube::KubeCluster::start(
                 identity,
                 &kubeconfig,

@@ -18,9 +18,10 @@ use std::str::FromStr;
 
 use clap::{CommandFactory, Parser, ValueEnum};
 use serde::Deserialize;
+use tartan_decide::ServiceSettings;
 use tartan_http::{Listen, NotLocal};
 use tartan_kernel::sysctl;
-use tartan_model::{ChoiceError, Cipher, NodeName, Port, SleeveEnd, UplinkChoice};
+use tartan_model::{ChoiceError, Cidr, Cipher, NodeName, Port, SleeveEnd, UplinkChoice};
 use tartan_objects::secret;
 
 pub use containers::ContainerConfig;
@@ -121,6 +122,13 @@ struct Flags {
     /// (docs/guides/flow-log.md#collect-records) [default: none]
     #[arg(long, env = "TARTAN_FLOW_FILE", value_name = "FILE")]
     flow_file: Option<PathBuf>,
+    /// The ranges in which this node's addresses have node ports: a list in the file, separated by commas as a flag
+    /// (docs/guides/services.md#node-ports) [default: all addresses; in Kubernetes, all but 127.0.0.0/8]
+    #[arg(long, env = "TARTAN_NODE_PORT_ADDRESSES", value_name = "CIDR[,…]", value_delimiter = ',')]
+    node_port_addresses: Option<Vec<Cidr>>,
+    /// The ranges that the `externalIPs` of Services must be in (docs/guides/services.md#external-ips) [default: any address]
+    #[arg(long, env = "TARTAN_EXTERNAL_IP_RANGES", value_name = "CIDR[,…]", value_delimiter = ',')]
+    external_ip_ranges: Option<Vec<Cidr>>,
     /// Whether the agent probes the paths to other nodes, by ICMP echo (docs/operations/health.md#probes) [default: `true`]
     #[arg(long, env = "TARTAN_PROBES", value_name = "BOOL", action = clap::ArgAction::Set)]
     probes: Option<bool>,
@@ -180,6 +188,8 @@ struct File {
     metrics_listen: Option<MetricsListen>,
     flow_metrics: Option<bool>,
     flow_file: Option<PathBuf>,
+    node_port_addresses: Option<Vec<Cidr>>,
+    external_ip_ranges: Option<Vec<Cidr>>,
     probes: Option<bool>,
     password_file: Option<PathBuf>,
     cipher: Option<Cipher>,
@@ -241,6 +251,7 @@ pub struct Config {
     pub flow_metrics: bool,
     /// The file to which connection records are appended.
     pub flow_file: Option<PathBuf>,
+    pub services: ServiceSettings,
     /// True if the agent probes the paths to other nodes.
     pub probes: bool,
     /// The file with the password for encrypting traffic between nodes.
@@ -378,6 +389,10 @@ impl Config {
             metrics_listen: flags.metrics_listen.or(file.metrics_listen.map(|listen| listen.0)),
             flow_metrics: flags.flow_metrics.or(file.flow_metrics).unwrap_or(false),
             flow_file: flags.flow_file.or(file.flow_file),
+            services: ServiceSettings {
+                node_port_ranges: flags.node_port_addresses.or(file.node_port_addresses),
+                external_ip_ranges: flags.external_ip_ranges.or(file.external_ip_ranges),
+            },
             probes: flags.probes.or(file.probes).unwrap_or(true),
             password_file: flags
                 .password_file

@@ -119,3 +119,9 @@ impl Containers {
         self.podman.learn(key);
     }
 }
+
+/// Returns the labels in an answer of Docker or podman.
+fn labels_at(answer: &serde_json::Value, pointer: &str) -> std::collections::BTreeMap<String, String> {
+    let labels = answer.pointer(pointer).and_then(serde_json::Value::as_object).into_iter().flatten();
+    labels.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
+}

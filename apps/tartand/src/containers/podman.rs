@@ -11,10 +11,10 @@ use tartan_api::container::valid_labels;
 use tartan_api::rpc::FailureCode;
 use tartan_containers::{Engine, EngineError};
 use tartan_decide::Description;
-use tartan_model::{AttachmentKey, Runtime};
+use tartan_model::{AttachmentKey, Runtime, ServiceRole, ServiceState};
 use tracing::warn;
 
-use crate::containers::ChosenResolvers;
+use crate::containers::{ChosenResolvers, labels_at};
 use crate::event::{Event, Inbox};
 use crate::kernel::Needs;
 use crate::pods::{PodRequest, RuntimeReport};
@@ -27,6 +27,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which the state of a container's health check is read.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(3);
+/// The same for a container that declares a Service, which must notice soon that the container is stopping.
+const SERVICE_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum time to wait for the event loop, which starts some time after these threads.
 const LOOP_TIMEOUT: Duration = Duration::from_secs(25);
 
@@ -106,16 +108,32 @@ impl Podman {
     /// not know the container, for example because it uses another storage directory.
     fn inspect(&self, key: &AttachmentKey) -> Result<BTreeMap<String, String>, EngineError> {
         let container = self.get(key)?;
-        if container.pointer("/Config/Healthcheck/Test/0").is_some_and(|test| test != "NONE") {
+        let labels = labels_at(&container, "/Config/Labels");
+        let role = self.role(&container, &labels)?;
+        if role.declaration.is_some()
+            || container.pointer("/Config/Healthcheck/Test/0").is_some_and(|test| test != "NONE")
+        {
             let (podman, key) = (self.clone(), key.clone());
-            start(move || podman.follow_health(&key));
+            start(move || podman.follow_state(&key, &role));
+        } else {
+            self.inbox.put(Event::Pod(PodRequest::Role { key: key.clone(), role }));
         }
         let servers = container.pointer("/HostConfig/Dns").and_then(Value::as_array).into_iter().flatten();
         let servers = servers.filter_map(|server| server.as_str()?.parse().ok());
         self.resolvers.set_container(key.container.clone(), servers.collect());
-        let labels = container.pointer("/Config/Labels").and_then(Value::as_object).into_iter().flatten();
-        let text = |(key, value): (&String, &Value)| Some((key.clone(), value.as_str()?.to_owned()));
-        Ok(valid_labels(labels.filter_map(text).collect()))
+        Ok(valid_labels(labels))
+    }
+
+    fn role(&self, container: &Value, labels: &BTreeMap<String, String>) -> Result<ServiceRole, EngineError> {
+        let image = container.get("Image").and_then(Value::as_str).filter(|image| !image.is_empty());
+        let Some((socket, image)) = self.socket.as_ref().zip(image) else {
+            return Ok(ServiceRole::new(labels, &BTreeMap::new()));
+        };
+        Ok(match Engine::new(socket).get(&format!("/v4.0.0/libpod/images/{image}/json"), REQUEST_TIMEOUT) {
+            // Without the image, any label may be inherited.
+            Err(EngineError::Refused { status: 404, .. }) => ServiceRole::new(labels, labels),
+            image => ServiceRole::new(labels, &labels_at(&image?, "/Labels")),
+        })
     }
 
     fn get(&self, key: &AttachmentKey) -> Result<Value, EngineError> {
@@ -127,10 +145,10 @@ impl Podman {
         }
     }
 
-    /// Reports changes of a container's health, for as long as it has this interface. Polling only such containers lets podman's
+    /// Reports changes of a container's health and state, for as long as it has this interface. Polling only such containers lets podman's
     /// service stop when there are none.
-    fn follow_health(&self, key: &AttachmentKey) {
-        let mut added_ms = None;
+    fn follow_state(&self, key: &AttachmentKey, role: &ServiceRole) {
+        let (mut added_ms, mut reported) = (None, ServiceState::Unknown);
         loop {
             let wanted = key.clone();
             let known = self.ask(move |view| {
@@ -147,7 +165,18 @@ impl Podman {
             if is_unhealthy != was_unhealthy {
                 self.inbox.put(Event::Pod(PodRequest::Health { key: key.clone(), is_unhealthy }));
             }
-            thread::sleep(HEALTH_INTERVAL);
+            let state = match container.pointer("/State/Status").and_then(Value::as_str) {
+                Some("running") => ServiceState::Running,
+                Some("stopping" | "paused" | "stopped" | "exited") => ServiceState::Stopping,
+                _ => reported,
+            };
+            if std::mem::replace(&mut reported, state) != state {
+                self.inbox.put(Event::Pod(PodRequest::Role {
+                    key: key.clone(),
+                    role: ServiceRole { state, ..role.clone() },
+                }));
+            }
+            thread::sleep(if role.declaration.is_some() { SERVICE_INTERVAL } else { HEALTH_INTERVAL });
         }
     }
 

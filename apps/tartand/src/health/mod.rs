@@ -108,8 +108,15 @@ impl Prober {
             let probes = self.engine.tick(moment, &mut random_u64);
             probes.iter().for_each(|probe| self.send(probe));
         }
+        let mut silent = None;
         for change in self.engine.take_changes() {
             self.log(&change, state.world(), moment, now);
+            silent = silent.or_else(|| {
+                Some(state.world().peers.iter().map(|node| node.id).filter(|id| self.is_silent(id)).collect())
+            });
+        }
+        if let Some(silent) = silent.filter(|silent| silent != state.world().services.silent_peers()) {
+            state.apply(Update::Services(tartan_decide::ServiceUpdate::SilentPeers(silent)));
         }
         self.health_log.poll(now);
         self.path_log.poll(now);

@@ -454,6 +454,11 @@ impl KernelView {
         matches!(self.observed().rows.get(&Key::Ruleset), Some(Row::Ruleset(rules)) if rules.refuses_plain)
     }
 
+    pub(crate) fn has_services_table(&self) -> bool {
+        let ruleset = self.observed().rows.get(&Key::Ruleset);
+        matches!(ruleset, Some(Row::Ruleset(it)) if it.intact && it.features.iter().any(|table| table.id == tartan_dataplane::services::TABLE))
+    }
+
     pub(crate) fn guards(&self) -> Guards {
         if self.is_guarded_by_programs { Guards::Programs } else { Guards::Rules }
     }

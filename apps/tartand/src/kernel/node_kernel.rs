@@ -191,6 +191,11 @@ pub trait NodeKernel: Dataplane {
     /// Restores the original value of a sysctl that [`NodeKernel::enable_sysctl`] has set.
     fn release_sysctl(&mut self, _key: &SysctlKey) {}
 
+    /// Returns the real kernel, for the parts of Services that a simulated one lacks.
+    fn for_services(&mut self) -> Option<&mut Kernel> {
+        None
+    }
+
     fn flowtables(&mut self) -> Result<Vec<String>, KernelError> {
         Ok(Vec::new())
     }
@@ -385,6 +390,10 @@ impl NodeKernel for Kernel {
 
     fn sysctl_value(&self, key: &SysctlKey) -> Option<u32> {
         Kernel::sysctl_value(self, key)
+    }
+
+    fn for_services(&mut self) -> Option<&mut Kernel> {
+        Some(self)
     }
 
     fn enable_sysctl(&mut self, key: &SysctlKey) -> Result<(), Refused> {

@@ -95,6 +95,10 @@ impl Directory for ContainerDirectory {
         let name = name.to_owned();
         let (silent, answering): (Vec<_>, Vec<_>) = self.ask(move |view| {
             let world = view.state.world();
+            let of_service = query::service_addresses(world, &name, client);
+            if health == Health::Preferred && !of_service.is_empty() {
+                return Ok((Vec::new(), vec![(world.local.id(), false, of_service)]));
+            }
             let found = query::named_containers(world, &name, Some(client));
             let found: Vec<_> =
                 found.into_iter().map(|it| (it.node, it.is_unhealthy, it.addresses)).collect();

@@ -125,6 +125,9 @@ impl Pods {
             PodRequest::Health { key, is_unhealthy } => {
                 state.apply(Update::Unhealthy(key, is_unhealthy));
             }
+            PodRequest::Role { key, role } => {
+                state.apply(Update::Role(key, role));
+            }
             PodRequest::Report(report) => self.runtimes.note(report),
             PodRequest::Check { check, netns, reply } => {
                 self.checks.push(QueuedCheck { check, netns, reply });

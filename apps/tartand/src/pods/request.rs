@@ -53,6 +53,11 @@ pub enum PodRequest {
         key: AttachmentKey,
         is_unhealthy: bool,
     },
+    /// Records how a container takes part in Services.
+    Role {
+        key: AttachmentKey,
+        role: tartan_model::ServiceRole,
+    },
     /// Updates the status of Docker or podman.
     Report(RuntimeReport),
     /// Compares an interface with its desired state.

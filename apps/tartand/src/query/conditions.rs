@@ -11,12 +11,13 @@ use crate::query::peers::Peers;
 
 impl View<'_> {
     /// Returns the components, in the order in which their conditions are shown: causes before their effects.
-    fn components(&self) -> [&dyn Monitored; 13] {
+    fn components(&self) -> [&dyn Monitored; 14] {
         let View {
             cluster,
             state,
             kernel,
             routing,
+            services,
             tunnel,
             installation,
             prober,
@@ -33,6 +34,7 @@ impl View<'_> {
             state,
             kernel,
             routing,
+            services,
             tunnel,
             installation,
             prober,

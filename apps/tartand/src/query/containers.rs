@@ -20,6 +20,7 @@ pub(crate) struct RuntimeInterface {
     /// True if the runtime has not reported the container's labels yet.
     pub(crate) awaits_labels: bool,
     pub(crate) is_unhealthy: bool,
+    pub(crate) service_state: tartan_model::ServiceState,
     /// True until the agent knows the network namespace into which Docker has moved the interface.
     pub(crate) is_outside: bool,
     /// True if the container may only communicate within its network.
@@ -41,6 +42,7 @@ impl View<'_> {
                 pod: endpoint.pod.clone(),
                 awaits_labels: container.awaits_labels,
                 is_unhealthy: container.is_unhealthy,
+                service_state: container.role.state,
                 is_outside: endpoint.is_outside(),
                 is_internal: endpoint.is_internal(),
                 default_routes: endpoint

@@ -11,11 +11,12 @@ use tartan_decide::{ExplainError, RoutingState, query};
 use tartan_model::{Family, IfName, NetnsPlace, NetworkName, NodeId, Path};
 use tartan_probe::Health;
 
-use crate::cluster::{Members, ServiceTargets};
+use crate::cluster::Members;
 use crate::health::describe;
 use crate::kernel::{describe_taken_port, outside_cluster_range};
 use crate::query::{ClusterHealth, View};
 use crate::reply::failure;
+use tartan_decide::query::ServiceTargets;
 
 struct Runtime<'a> {
     view: &'a View<'a>,
@@ -30,15 +31,19 @@ impl View<'_> {
     pub(crate) fn explain_service(
         &self,
         asked: &Explain,
-        ServiceTargets { service, endpoints }: &ServiceTargets,
+        targets: &ServiceTargets,
         members: Option<&Members>,
     ) -> Result<Explanation, Failure> {
-        let (backends, runtime) = (Vec::from_iter(endpoints.iter().copied()), Runtime::new(self, members)?);
         let explained =
-            query::explain_service(self.state.world(), asked, (service.to_string(), &backends), &runtime);
-        explained
-            .map_err(invalid)?
-            .ok_or_else(|| failure(FailureCode::NotFound, format!("Service {service} has no ready pod")))
+            query::explain_service(self.state.world(), asked, targets, &Runtime::new(self, members)?);
+        let ServiceTargets { service, reason, .. } = targets;
+        let unserved = || {
+            failure(
+                FailureCode::NotFound,
+                format!("Service {service} has no ready pod for this connection: {reason}"),
+            )
+        };
+        explained.map_err(invalid)?.ok_or_else(unserved)
     }
 
     /// Returns the network namespace of the pod with this address, or `None` if the address is this node's own.

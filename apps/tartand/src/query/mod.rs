@@ -48,6 +48,7 @@ pub struct View<'a> {
     pub(crate) kernel: &'a KernelView,
     pub(crate) conntrack: &'a Conntrack,
     pub(crate) routing: &'a Routing,
+    pub(crate) services: &'a crate::services::Services,
     pub(crate) pods: &'a Pods,
     pub(crate) proxies: &'a Proxies,
     pub(crate) names: &'a NameStatus,
@@ -165,6 +166,23 @@ impl View<'_> {
     /// Returns the rows of `tartan ipam`.
     pub(crate) fn ipam(&self) -> Vec<IpamRow> {
         query::report_ipam(self.state.world())
+    }
+
+    pub(crate) fn services(&self) -> Result<Vec<tartan_api::services::ServiceRow>, Failure> {
+        let world = self.state.world();
+        if !world.local.in_sync() {
+            return Err(failure(
+                FailureCode::TryAgain,
+                "the initial sync with the store is not complete yet",
+            ));
+        }
+        if !query::has_services(world) {
+            return Err(failure(
+                FailureCode::Invalid,
+                "Tartan does not handle Services in this cluster; set spec.services: true in the ClusterNetwork",
+            ));
+        }
+        Ok(query::report_services(world, |address| self.services.holders(address)))
     }
 
     /// Returns the rows of `tartan routes`.

@@ -110,6 +110,7 @@ fn start(folder: &Path) -> (Agent<Kernel>, Inbox, tartan_rpc::Serving) {
     let metrics = Arc::new(Metrics::new());
     let id = "00000000000000000000000000000001".parse().unwrap();
     let parts = Parts {
+        services: tartan_decide::ServiceSettings::default(),
         swept_file: None,
         identity: Identity {
             id,

@@ -61,6 +61,12 @@ pub trait Values {
     fn into_values(self) -> Arc<[Value]>;
 }
 
+impl Values for Arc<[Value]> {
+    fn into_values(self) -> Arc<[Value]> {
+        self
+    }
+}
+
 macro_rules! tuples {
     ($(($($type:ident $index:tt),*))*) => {
         $(impl<$($type: Into<Value>),*> Values for ($($type,)*) {

@@ -55,6 +55,8 @@ pub enum Statement {
     IsDnat,
     /// Matches if the destination is an address of this host.
     ToThisHost,
+    /// Matches if the destination is not an address of this host.
+    ToOtherHost,
     /// Matches if the source is not an address of this host.
     FromOtherHost,
 
@@ -89,6 +91,19 @@ pub enum Statement {
     Redirect(Family, Name, Vec<Field>),
     /// DNATs the connection to this address, and keeps its port.
     RedirectTo(IpAddr),
+    /// DNATs the connection to an address of the interface on which it arrived.
+    RedirectToHost,
+    /// Adds an element to a [learned](super::Data::Learned) map, or restarts its timeout.
+    Learn {
+        map: Name,
+        key: Vec<Field>,
+        value: Vec<Field>,
+        seconds: u32,
+    },
+    /// Drops a TCP segment, and answers it with a reset.
+    Reset,
+    /// Drops the packet, and answers it with the ICMP error "port unreachable".
+    Reject,
     /// Applies the verdict that a verdict map has for these fields.
     Dispatch(Name, Vec<Field>),
     Verdict(Verdict),
@@ -191,6 +206,11 @@ pub enum Field {
     CtMark(u32),
     /// A number in host byte order.
     Constant(u32),
+    /// One of `count` consecutive numbers, at random and in host byte order.
+    Random {
+        first: u32,
+        count: u32,
+    },
 }
 
 pub fn is(field: Field, value: impl Into<Cow<'static, [u8]>>) -> Statement {

@@ -28,6 +28,15 @@ pub enum Data {
     Verdict,
     /// A concatenation of these fields.
     Values(&'static [KeyType]),
+    /// Like `Values`, but packets add the elements, each with a timeout.
+    Learned(&'static [KeyType]),
+}
+
+impl Data {
+    /// Returns true if packets add the elements, so that they are not part of the desired state.
+    pub const fn is_dynamic(self) -> bool {
+        matches!(self, Data::Counter | Data::Learned(_))
+    }
 }
 
 /// The type of one field of a key or of a map's value.
@@ -101,7 +110,7 @@ impl Set {
 
     /// Returns the types of an element's values: those of the key, and then those of a map's value.
     pub fn types(&self) -> impl Iterator<Item = KeyType> {
-        let data = if let Data::Values(data) = self.data { data } else { &[] };
+        let data = if let Data::Values(data) | Data::Learned(data) = self.data { data } else { &[] };
         self.key.iter().chain(data).copied()
     }
 

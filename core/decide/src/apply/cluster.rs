@@ -142,6 +142,8 @@ pub(super) fn set_object(world: &mut World, key: ObjectKey, object: Option<Arc<O
     match key.kind {
         ObjectKind::IpPool | ObjectKind::IpReservation | ObjectKind::IpamConfiguration => {
             world.networks.load_ipam_objects(&world.objects);
+            // A pool for load balancers can start the BGP speaker.
+            invalidate_local_hosts(world);
             let networks = world.networks.names().cloned().map(Scope::Network);
             dirty(networks.chain([Scope::Node])).and(recompose_networks(world))
         }

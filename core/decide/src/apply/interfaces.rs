@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use tartan_api::container::NAME_SERVERS;
-use tartan_model::{Attachment, AttachmentKey, Cidr, Endpoint, Family, HostPort};
+use tartan_model::{Attachment, AttachmentKey, Cidr, Endpoint, Family, HostPort, ServiceRole};
 use tartan_objects::label::texts;
 use tartan_objects::network::Network;
 
@@ -118,6 +118,21 @@ pub(super) fn describe(world: &mut World, key: AttachmentKey, description: Descr
         for (name, value) in description.labels {
             endpoint.labels.entry(name).or_insert(value);
         }
+    })
+}
+
+/// Records a container's role. A Service that it declares keeps its age, which decides who gets a contested address.
+pub(super) fn set_role(world: &mut World, key: AttachmentKey, mut role: ServiceRole) -> Effects {
+    let Some(Attached { endpoint, .. }) = world.workloads.endpoint(&key) else { return Effects::default() };
+    if let Some(declaration) = &mut role.declaration {
+        let name = tartan_services::labels::name(&endpoint.pod.namespace, declaration).ok();
+        let known = name.and_then(|name| world.services.derived().declared_since.get(&name).copied());
+        let own =
+            endpoint.container.as_ref().and_then(|it| it.role.declaration.as_ref()).map(|it| it.since_ms);
+        declaration.since_ms = own.or(known).unwrap_or(endpoint.since_ms);
+    }
+    edit(world, key, |endpoint| {
+        endpoint.container.iter_mut().for_each(|container| container.role = role.clone())
     })
 }
 

@@ -9,28 +9,38 @@ use tartan_objects::network::Network;
 use crate::World;
 use crate::networks::egress::without;
 use crate::policy::failsafe::felix_settings;
+use crate::services::has_services;
+use crate::services::site::on_link;
 
 /// The Kubernetes label that excludes a node from load balancing ("Well-Known Labels, Annotations and Taints").
 const EXCLUDE_FROM_LOAD_BALANCERS: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
 /// Returns the ranges of the Services that nodes announce: those of the BGPConfiguration, and the pools for load balancers.
-pub(super) fn ranges(world: &World) -> Vec<Cidr> {
+pub(crate) fn ranges(world: &World) -> Vec<Cidr> {
     let configured =
         world.objects.bgp_configuration(GLOBAL).into_iter().flat_map(BgpConfigurationSpec::service_ranges);
-    // Only Kubernetes has load balancers.
-    let pools = world.objects.all::<IpPool>().filter(|_| world.workloads.reports_own_pods());
+    let pools =
+        world.objects.all::<IpPool>().filter(|_| world.workloads.reports_own_pods() || has_services(world));
     let pools =
         pools.filter(|pool| !pool.spec.disable_bgp_export).filter_map(|pool| pool.spec.load_balancer_range());
     configured.chain(pools).collect()
 }
 
+/// Returns true if a node must not attract traffic from outside. With `spec.services`, the label counts with any value, as
+/// kubeadm sets it to an empty one.
+pub(crate) fn is_excluded(world: &World, node: &Node) -> bool {
+    world
+        .objects
+        .node_labels(node)
+        .get(EXCLUDE_FROM_LOAD_BALANCERS)
+        .is_some_and(|it| it == "true" || has_services(world) && it != "false")
+}
+
 /// Returns the prefixes to announce: the configured ranges, and host routes for the Service addresses that these do not cover or
 /// that accept traffic only on nodes with an endpoint. Returns nothing if this node is excluded from load balancing.
 pub(super) fn announced(world: &World) -> Vec<Cidr> {
-    let is_excluded = |own: &Node| {
-        world.objects.node_labels(own).get(EXCLUDE_FROM_LOAD_BALANCERS).is_some_and(|it| it == "true")
-    };
-    if world.local.node().is_none_or(|own| is_excluded(&own)) {
+    let awaits_rules = world.services.table().is_some() && !world.services.is_loaded();
+    if awaits_rules || world.local.node().is_none_or(|own| is_excluded(world, &own)) {
         return Vec::new();
     }
     let mut whole: Vec<Cidr> = Vec::new();
@@ -46,9 +56,10 @@ pub(super) fn announced(world: &World) -> Vec<Cidr> {
         whole.extend(spec.service_load_balancer_ips.iter().map(|range| range.cidr).filter(is_aggregate));
     }
     let is_in = |ranges: &[Cidr], address: IpAddr| ranges.iter().any(|range| range.contains(address));
-    let (ranges, services) = (ranges(world), world.local.services());
-    let uncovered = services.load_balancers.iter().filter(|address| !is_in(&whole, **address));
-    let single = uncovered.chain(&services.local).filter(|address| is_in(&ranges, **address));
+    let (ranges, services) = (ranges(world), || world.services.exposed());
+    let uncovered = services().flat_map(|it| &it.anywhere).filter(|address| !is_in(&whole, **address));
+    let single = uncovered.chain(services().flat_map(|it| &it.local));
+    let single = single.filter(|address| is_in(&ranges, **address) && on_link(world, **address).is_none());
     let single: Vec<Cidr> = single.map(|address| Cidr::host(*address)).collect();
     [whole, single].concat()
 }
@@ -58,7 +69,7 @@ pub(super) fn announced(world: &World) -> Vec<Cidr> {
 pub(crate) fn unforwarded(world: &World) -> Vec<Cidr> {
     let names = [format!("{NODE_PREFIX}{}", world.local.name()), GLOBAL.to_owned()];
     let setting = names.iter().find_map(|name| felix_settings(&world.policy, name)?.prevents_service_loops());
-    if setting == Some(false) || world.networks.with_bgp(&world.local).next().is_none() {
+    if setting == Some(false) || !super::speaks_bgp(world.policy_inputs()) {
         return Vec::new();
     }
     let links = world.local.router_links().iter().flat_map(|link| &link.addresses);

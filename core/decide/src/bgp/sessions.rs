@@ -13,7 +13,7 @@ use tartan_objects::calico::{
     self, AsNumber, BgpConfigurationSpec, BgpPeerSpec, GLOBAL, NextHopMode, PeerAddress, RestartTime,
     ReversePeering,
 };
-use tartan_objects::network::Network;
+use tartan_objects::network::{Bgp, Network};
 use tartan_objects::object::ObjectKind;
 
 use super::filters::Filters;
@@ -44,6 +44,8 @@ pub(super) struct Sessions<'a> {
     unexported: Vec<Cidr>,
     /// The BFD settings for sessions with other nodes, or `None` if BFD is off.
     bfd: Option<Watch>,
+    /// False if the sessions only announce LoadBalancer addresses.
+    routes_pods: bool,
 }
 
 /// A node with its BGP settings and labels.
@@ -86,6 +88,7 @@ impl<'a> Sessions<'a> {
                 .flat_map(|(network, _)| unexported_pools(network))
                 .collect(),
             bfd: has_bfd.then(|| bfd_watch(bfd_interval(others.len()), true)),
+            routes_pods: world.networks.with_bgp(&world.local).next().is_some(),
             others,
             world,
         }
@@ -110,7 +113,7 @@ impl<'a> Sessions<'a> {
 
     /// Returns the sessions of the node-to-node mesh. Route reflectors are not part of the mesh.
     fn mesh(&self) -> impl Iterator<Item = (IpAddr, BgpPeer)> {
-        let is_enabled = self.configuration.node_to_node_mesh_enabled != Some(false);
+        let is_enabled = self.configuration.node_to_node_mesh_enabled != Some(false) && self.routes_pods;
         let is_member = is_enabled && self.own.settings.cluster.is_none();
         let others = self.others.iter().filter(move |other| is_member && other.settings.cluster.is_none());
         others.filter_map(move |other| {
@@ -208,6 +211,9 @@ impl<'a> Sessions<'a> {
         if !services.rules.is_empty() {
             peer.config.import.insert(0, services);
         }
+        if !self.routes_pods {
+            peer.config.import.insert(0, Filter { rules: vec![Rule::new(Action::Reject)] });
+        }
         // Unexported pools are still announced to other nodes, which would otherwise have no route to them.
         let unexported = self.unexported.iter().filter(|_| node.is_none());
         let unexported = Filter { rules: unexported.map(|range| within(*range, Action::Reject)).collect() };
@@ -261,11 +267,13 @@ fn within(range: Cidr, action: Action) -> Rule {
     Rule { cidr: Some((CidrOperator::In, range)), ..Rule::new(action) }
 }
 
-/// Returns the AS number for nodes that do not set their own, or `None` if no network uses BGP.
+/// Returns the AS number for nodes that do not set their own, or `None` if this node speaks no BGP.
 pub(crate) fn default_asn(world: &World) -> Option<Asn> {
-    let (_, bgp) = world.networks.with_bgp(&world.local).next()?;
+    let of_network = world.networks.with_bgp(&world.local).next().map(|(_, bgp)| bgp.as_number);
+    let as_number =
+        of_network.or_else(|| super::speaks_bgp(world.policy_inputs()).then(|| Bgp::default().as_number))?;
     let configured = world.objects.bgp_configuration(GLOBAL).and_then(|all| all.as_number);
-    Some(configured.map_or_else(|| bgp.as_number.get(), AsNumber::get))
+    Some(configured.map_or_else(|| as_number.get(), AsNumber::get))
 }
 
 /// Returns the BGP settings from a node's Calico Node object, with defaults for those that are not set.

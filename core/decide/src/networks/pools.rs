@@ -177,7 +177,9 @@ pub(crate) fn warnings(world: &World) -> Vec<Condition> {
             .rejection_reason()
             .or(clash)
             .map(|reason| Condition::Hazard { object: format!("IPPool {name}"), reason });
-        let is_idle = pool.spec.load_balancer_range().is_some() && !world.workloads.reports_own_pods();
+        let is_idle = pool.spec.load_balancer_range().is_some()
+            && !world.workloads.reports_own_pods()
+            && !crate::services::has_services(world);
         invalid.or_else(|| is_idle.then(|| Condition::IdleLoadBalancerPool { pool: name.clone() }))
     };
     let others = world.objects.all::<IpPool>().filter(|_| world.local.in_sync()).filter_map(of_pool);

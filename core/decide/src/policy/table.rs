@@ -35,7 +35,12 @@ pub(crate) fn decide_policy(world: &World, scope: &Scope) -> Vec<rows::PolicyRow
         Scope::PeerSet(id) => peer_set_row(world, *id),
         Scope::PeerSetEntry(id, address) => entry_row(world, *id, *address),
         Scope::RemotePod(address) => return remote_pod_rows(world, *address),
-        Scope::Node | Scope::Network(_) | Scope::Peer(_) | Scope::Endpoint(_) => None,
+        Scope::Node
+        | Scope::Network(_)
+        | Scope::Peer(_)
+        | Scope::Endpoint(_)
+        | Scope::Services
+        | Scope::Service(_) => None,
     };
     row.into_iter().collect()
 }

@@ -5,6 +5,7 @@
 
 pub(super) mod path;
 pub(crate) mod routing;
+pub(crate) mod service;
 mod stages;
 mod text;
 mod trace;
@@ -13,9 +14,12 @@ use std::net::{IpAddr, SocketAddr};
 
 use tartan_api::explain::{Explain, Explanation, Party};
 
+use tartan_model::NodeName;
+
 use crate::query::resolve::{self, ExplainError};
 use crate::{World, addresses};
 use routing::RoutingState;
+use service::ServiceTargets;
 use stages::{STAGES, Stage};
 use trace::{Finding, Trace};
 
@@ -43,13 +47,13 @@ pub fn explain(
 pub fn explain_service(
     world: &World,
     query: &Explain,
-    (name, backends): (String, &[SocketAddr]),
+    ServiceTargets { service: name, endpoints: backends, masqueraded_by, .. }: &ServiceTargets,
     routing: &impl RoutingState,
 ) -> Result<Option<Explanation>, ExplainError> {
     let to_backend = |backend: &SocketAddr| {
         let query =
             Explain { destination: Party::Address(backend.ip()), port: backend.port(), ..query.clone() };
-        through_kube_proxy(world, routing, trace(world, routing, &query)?)
+        masqueraded(world, routing, trace(world, routing, &query)?, masqueraded_by.as_ref())
     };
     let traces = backends.iter().take(MAX_BACKENDS).map(to_backend).collect::<Result<_, _>>()?;
     let Some((mut trace, denied, count)) = first_denied(traces) else { return Ok(None) };
@@ -61,7 +65,7 @@ pub fn explain_service(
     if (1..count).contains(&denied) {
         backends += &format!(", {denied} of which are denied");
     }
-    trace.findings.insert(0, Finding::Service { name, backends, port: trace.query.port });
+    trace.findings.insert(0, Finding::Service { name: name.clone(), backends, port: trace.query.port });
     Ok(Some(Explanation {
         allowed_backends: Some((count - denied) as u64),
         ..text::explanation(world, &trace)
@@ -105,20 +109,32 @@ fn trace_pair(world: &World, routing: &dyn RoutingState, query: &Explain, pair: 
     at_client.filter(|it| it.is_denied() && !it.is_denied_on_ingress()).unwrap_or(trace)
 }
 
-/// Corrects a trace if kube-proxy masquerades the client. The server's node then sees the client's node.
-fn through_kube_proxy(
+/// Corrects a trace if this node or kube-proxy masquerades the client. The server then sees a node's address.
+fn masqueraded(
     world: &World,
     routing: &dyn RoutingState,
     mut direct: Trace,
+    by: Option<&NodeName>,
 ) -> Result<Trace, ExplainError> {
     let [client, server] = direct.ends().map(|address| addresses::node_at(world, address));
-    let is_affected =
-        !direct.is_denied() && client != server && !addresses::is_node_address(world, direct.from);
-    let node = client.and_then(|node| addresses::node_name(world, node)).filter(|_| is_affected);
-    if let Some((node, hint)) = node.zip(routing.service_masquerade(direct.from)) {
+    let is_remote = client != server && !addresses::is_node_address(world, direct.from);
+    let own = client
+        .and_then(|node| addresses::node_name(world, node))
+        .filter(|_| is_remote && world.services.table().is_none());
+    // Masquerading follows the policies of the node that does it.
+    let is_later =
+        |node: &&NodeName| server.and_then(|server| addresses::node_name(world, server)) != Some(*node);
+    let by_tartan = by
+        .filter(is_later)
+        .map(|node| (node, format!("the pod sees the address of node {node}, not the client's")));
+    let by = by_tartan.filter(|_| !direct.is_denied() || direct.is_denied_on_ingress());
+    if let Some((node, hint)) = by
+        .clone()
+        .or_else(|| own.filter(|_| !direct.is_denied()).zip(routing.service_masquerade(direct.from)))
+    {
         let masqueraded =
             trace(world, routing, &Explain { source: Party::Node(node.clone()), ..direct.query.clone() })?;
-        if masqueraded.is_denied_on_ingress() {
+        if by.is_some() || masqueraded.is_denied_on_ingress() {
             direct = Trace { from: direct.from, ..masqueraded };
         }
         direct.findings.insert(0, Finding::Hint(hint));

@@ -227,6 +227,7 @@ fn purpose_of(world: &World, choice: &Choice) -> String {
             format!("pod {}", endpoint.pod)
         }
         Choice::Policy(_) => "policy".into(),
+        Choice::Services(_) => "services".into(),
     }
 }
 

@@ -80,5 +80,6 @@ pub fn with_staged(world: &World) -> Option<World> {
         ipam: ipam.clone(),
         workloads: workloads.clone(),
         policy,
+        services: world.services.clone(),
     })
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tartan_model::{
     AttachmentKey, Cidr, Endpoint, IfName, ListName, Mac, Name, NetworkName, NodeId, PodName,
-    ServiceAccountName,
+    ServiceAccountName, ServiceRole,
 };
 use tartan_objects::core_v1::{NamedPort, NamespaceObject, PodObject};
 use tartan_objects::endpoint::{PublishedEndpoint, valid_labels};
@@ -199,6 +199,13 @@ impl Workloads {
         node: &NodeId,
     ) -> impl Iterator<Item = (&AttachmentKey, &PublishedEndpoint)> + use<'_> {
         self.published.get(node).into_iter().flatten()
+    }
+
+    /// Returns the roles in Services of the containers on all nodes.
+    pub(crate) fn roles(&self) -> impl Iterator<Item = &ServiceRole> {
+        let published =
+            self.published.values().flatten().filter_map(|(_, published)| published.role.as_deref());
+        self.interfaces().filter_map(|endpoint| Some(&endpoint.container.as_ref()?.role)).chain(published)
     }
 
     /// Returns the nodes that have published an interface.

@@ -255,13 +255,26 @@ fn service_ranges_are_announced_but_not_imported() {
     );
     // The address of a Service with a local traffic policy is announced only by nodes that have one of its endpoints.
     let mut local = world(1, &objects);
-    let addresses: [IpAddr; 2] = ["10.96.0.7", "198.51.100.7"].map(|address| address.parse().unwrap());
-    local
-        .apply(Update::Services(tartan_decide::ServiceAddresses {
-            local: addresses.into(),
-            ..Default::default()
-        }))
-        .unwrap();
+    let metadata = serde_json::json!({"name": "web", "namespace": "shop"});
+    let spec = serde_json::json!({"clusterIP": "10.96.0.7", "externalIPs": ["198.51.100.7"], "externalTrafficPolicy": "Local"});
+    let service = serde_json::from_value(serde_json::json!({"metadata": metadata, "spec": spec})).unwrap();
+    let endpoints = serde_json::json!([{"addresses": ["10.244.1.2"], "nodeName": "n1"}]);
+    let slice =
+        serde_json::from_value(serde_json::json!({"metadata": metadata, "endpoints": endpoints})).unwrap();
+    for update in [
+        Update::ReportsOwnPods,
+        Update::Services(tartan_decide::ServiceUpdate::Service(
+            "shop/web".parse().unwrap(),
+            Some(std::sync::Arc::new(service)),
+        )),
+        Update::Services(tartan_decide::ServiceUpdate::Slice(
+            "shop/web".into(),
+            Some(std::sync::Arc::new(slice)),
+        )),
+    ] {
+        local.apply(update).unwrap();
+    }
+    local.finish_batch();
     let announced: Vec<Cidr> = query::bgp_prefixes(&local).into_keys().collect();
     assert_eq!(announced, [services, "10.96.0.7/32".parse().unwrap(), pods]);
     let rule = Rule { cidr: Some((CidrOperator::In, services)), ..Rule::new(Action::RejectService) };

@@ -236,6 +236,7 @@ fn container_names_and_aliases_resolve_across_nodes() {
             ports: Arc::default(),
             service_account: None,
             unhealthy: false,
+            role: None,
             names: vec!["shop".parse().unwrap()],
             mac: None,
             since_ms: 0,

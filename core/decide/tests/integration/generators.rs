@@ -471,6 +471,7 @@ pub(crate) fn published_endpoint(n: u8, at: usize, address: u8) -> PublishedEndp
         ports: Arc::default(),
         service_account: None,
         unhealthy: false,
+        role: None,
         names: Vec::new(),
         mac: None,
         since_ms: 0,

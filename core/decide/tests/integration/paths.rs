@@ -495,6 +495,7 @@ fn explain_reports_path_and_connectivity_problems() {
         ports: Arc::default(),
         service_account: None,
         unhealthy: false,
+        role: None,
         names: Vec::new(),
         mac: None,
         since_ms: 0,

@@ -96,6 +96,7 @@ fn publish(world: &mut World, n: u8, pod: &str, entry: (&str, Mac, u64)) -> BTre
         ports: Arc::default(),
         service_account: None,
         unhealthy: false,
+        role: None,
         names: Vec::new(),
         mac: Some(mac),
         since_ms,

@@ -32,9 +32,23 @@ pub struct KubeNodeSpec {
     /// The node's pod CIDRs, at most one per address family. Empty if the cluster has not assigned any.
     #[serde(rename = "podCIDRs", deserialize_with = "nullable")]
     pod_cidrs: Vec<String>,
+    #[serde(deserialize_with = "nullable", skip_serializing)]
+    taints: Vec<Taint>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+struct Taint {
+    key: String,
 }
 
 impl KubeNode {
+    /// Returns true if the Node is being deleted, or if the cluster autoscaler is about to delete it.
+    pub fn is_draining(&self) -> bool {
+        self.metadata.deletion_timestamp.is_some()
+            || self.spec.taints.iter().any(|taint| taint.key == "ToBeDeletedByClusterAutoscaler")
+    }
+
     /// Returns the pod CIDRs that the cluster has assigned to the node.
     pub fn pod_cidrs(&self) -> Vec<Cidr> {
         self.spec.pod_cidrs.iter().filter_map(|range| range.parse().ok()).collect()

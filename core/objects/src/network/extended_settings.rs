@@ -2,7 +2,7 @@
 //! would reject them.
 
 use serde::{Deserialize, Serialize};
-use tartan_model::{Encryption, Feature, Path};
+use tartan_model::{Cidr, Encryption, Feature, Path};
 
 use super::{EgressToNode, FastPath, Network, NodeSourceAddress, Spec};
 
@@ -63,7 +63,7 @@ macro_rules! newer_settings {
                     spec.paths = transport.paths;
                 }
                 spec.encryption = transport.encryption.or(spec.encryption);
-                $(spec.$field = transport.$field.or(spec.$field);)*
+                $(spec.$field = transport.$field.or(spec.$field.take());)*
             }
         }
 
@@ -76,7 +76,7 @@ macro_rules! newer_settings {
                 Network {
                     paths: paths.unwrap_or(network.paths),
                     encryption: self.encryption.unwrap_or(network.encryption),
-                    $($field: self.$field.unwrap_or(network.$field),)*
+                    $($field: self.$field.clone().unwrap_or(network.$field),)*
                     ..network
                 }
             }
@@ -89,6 +89,8 @@ newer_settings! {
     fast_path: FastPath = Feature::FastPath,
     flow_log: bool = Feature::FlowLog,
     node_source_address: NodeSourceAddress = Feature::NodeSourceAddress,
+    services: bool = Feature::Services,
+    service_ranges: Vec<Cidr> = Feature::Services,
 }
 
 impl ExtendedSettings {

@@ -161,6 +161,8 @@ spec:
                 fast_path: None,
                 flow_log: None,
                 node_source_address: None,
+                services: None,
+                service_ranges: None,
             },
             ..cluster_network("default")
         }
@@ -370,6 +372,8 @@ fn any_spec() -> impl Strategy<Value = Spec> {
             fast_path: None,
             flow_log: None,
             node_source_address: None,
+            services: None,
+            service_ranges: None,
         }
     })
 }

@@ -10,7 +10,7 @@ use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage};
 use netlink_packet_route::route::RouteMessage;
 use tartan_bpf::Subject;
 use tartan_dataplane::nftables::Value;
-use tartan_dataplane::{LinkKind, Row, Step};
+use tartan_dataplane::{LinkKind, Row, Step, services};
 use tartan_model::{Cidr, IfName, Mac};
 
 use super::neighbors::Neighbors;
@@ -60,6 +60,8 @@ impl Affected {
             return;
         }
         self.add(match row {
+            // The rules for Services see only the first packet of a connection.
+            Row::Element(element) if element.table == services::TABLE => Some(Vec::new()),
             Row::Element(element) => element.link().and_then(of_link).map(|mut subjects| {
                 let address = |value: &Value| if let Value::Address(it) = value { Some(*it) } else { None };
                 subjects.extend(element.values.iter().filter_map(address).map(Subject::Address));

@@ -174,7 +174,7 @@ pub(super) fn decode(table: TableId, set: &'static Set, bytes: &[u8]) -> Option<
     let key = value(NFTA_SET_ELEM_KEY)?;
     let mut values =
         decode_values(set.key, key, if set.is_interval { value(NFTA_SET_ELEM_KEY_END)? } else { key })?;
-    if let Data::Values(types) = set.data {
+    if let Data::Values(types) | Data::Learned(types) = set.data {
         values.extend(decode_values(types, value(NFTA_SET_ELEM_DATA)?, value(NFTA_SET_ELEM_DATA)?)?);
     }
     Some(Element { table, set, values: values.into() })

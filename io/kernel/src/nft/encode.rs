@@ -102,6 +102,7 @@ pub(super) fn encode_set(table: TableId, set: &Set) -> Attributes {
         Data::None => 0,
         Data::Counter => NFT_SET_TIMEOUT | NFT_SET_EVAL,
         Data::Verdict | Data::Values(_) => NFT_SET_MAP,
+        Data::Learned(_) => NFT_SET_MAP | NFT_SET_TIMEOUT | NFT_SET_EVAL,
     };
     let flags = flags
         | if set.is_interval { NFT_SET_INTERVAL } else { 0 }
@@ -122,7 +123,7 @@ pub(super) fn encode_set(table: TableId, set: &Set) -> Attributes {
     }
     all = match set.data {
         Data::Verdict => all.number(NFTA_SET_DATA_TYPE, NFT_DATA_VERDICT),
-        Data::Values(value) => {
+        Data::Values(value) | Data::Learned(value) => {
             all.number(NFTA_SET_DATA_TYPE, type_of(value).0).number(NFTA_SET_DATA_LEN, type_of(value).1)
         }
         Data::None | Data::Counter => all,
@@ -271,7 +272,9 @@ fn expressions(statement: &Statement) -> Vec<Attributes> {
             lookup.number(NFTA_LOOKUP_DREG, NFT_REG_VERDICT).number(NFTA_LOOKUP_FLAGS, 0)
         }),
         Statement::LongerThan(length) => compare_number(packet_length(), NFT_CMP_GT, *length),
-        Statement::Percent(percent) => compare_number(random_below(100), NFT_CMP_LT, u32::from(*percent)),
+        Statement::Percent(percent) => {
+            compare_number(load(Field::Random { first: 0, count: 100 }, 0), NFT_CMP_LT, u32::from(*percent))
+        }
         Statement::In(set, fields) => {
             lookup_fields(set, fields, |lookup| lookup.number(NFTA_LOOKUP_FLAGS, 0))
         }
@@ -302,6 +305,18 @@ fn expressions(statement: &Statement) -> Vec<Attributes> {
         Statement::MasqueradeKeepingPort => vec![expression("masq", Attributes::default())],
         Statement::ToThisHost => {
             vec![address_type(NFTA_FIB_F_DADDR), compare(NFT_CMP_EQ, &RTN_LOCAL.to_ne_bytes())]
+        }
+        Statement::ToOtherHost => {
+            vec![address_type(NFTA_FIB_F_DADDR), compare(NFT_CMP_NEQ, &RTN_LOCAL.to_ne_bytes())]
+        }
+        Statement::RedirectToHost => vec![expression("redir", Attributes::default())],
+        Statement::Learn { map, key, value, seconds } => learn(map, key, value, *seconds),
+        Statement::Reset => {
+            vec![expression("reject", Attributes::default().number(NFTA_REJECT_TYPE, NFT_REJECT_TCP_RST))]
+        }
+        Statement::Reject => {
+            let kind = Attributes::default().number(NFTA_REJECT_TYPE, NFT_REJECT_ICMPX_UNREACH);
+            vec![expression("reject", kind.bytes(NFTA_REJECT_ICMP_CODE, &[NFT_REJECT_ICMPX_PORT_UNREACH]))]
         }
         Statement::FromOtherHost => {
             vec![address_type(NFTA_FIB_F_SADDR), compare(NFT_CMP_NEQ, &RTN_LOCAL.to_ne_bytes())]
@@ -418,16 +433,6 @@ fn packet_length() -> Attributes {
     )
 }
 
-fn random_below(limit: u32) -> Attributes {
-    expression(
-        "numgen",
-        Attributes::default()
-            .number(NFTA_NG_DREG, NFT_REG32_00)
-            .number(NFTA_NG_MODULUS, limit)
-            .number(NFTA_NG_TYPE, NFT_NG_RANDOM),
-    )
-}
-
 /// Loads the fields into consecutive registers and looks up their concatenation in a set. `configure` adds flags or a
 /// destination register to the lookup.
 fn lookup_fields(
@@ -435,7 +440,14 @@ fn lookup_fields(
     fields: &[Field],
     configure: impl Fn(Attributes) -> Attributes,
 ) -> Vec<Attributes> {
-    let mut register = 0;
+    let (mut all, _) = load_fields(fields, 0);
+    let lookup = Attributes::default().text(NFTA_LOOKUP_SET, set).number(NFTA_LOOKUP_SREG, NFT_REG32_00);
+    all.push(expression("lookup", configure(lookup)));
+    all
+}
+
+/// Loads the fields into consecutive registers, starting at this one. Also returns the first register that is still free.
+fn load_fields(fields: &[Field], mut register: u32) -> (Vec<Attributes>, u32) {
     let mut all = Vec::new();
     for field in fields {
         all.push(load(*field, register));
@@ -450,9 +462,18 @@ fn lookup_fields(
         });
         register += source_of(*field).length().div_ceil(4);
     }
-    let lookup = Attributes::default().text(NFTA_LOOKUP_SET, set).number(NFTA_LOOKUP_SREG, NFT_REG32_00);
-    all.push(expression("lookup", configure(lookup)));
-    all
+    (all, register)
+}
+
+fn learn(map: &str, key: &[Field], value: &[Field], seconds: u32) -> Vec<Attributes> {
+    let (key, register) = load_fields(key, 0);
+    let update = Attributes::default()
+        .text(NFTA_DYNSET_SET_NAME, map)
+        .number(NFTA_DYNSET_OP, NFT_DYNSET_OP_UPDATE)
+        .number(NFTA_DYNSET_SREG_KEY, NFT_REG32_00)
+        .number(NFTA_DYNSET_SREG_DATA, NFT_REG32_00 + register)
+        .bytes(NFTA_DYNSET_TIMEOUT, &(u64::from(seconds) * 1000).to_be_bytes());
+    [key, load_fields(value, register).0, vec![expression("dynset", update)]].concat()
 }
 
 /// Loads the type of the source address (`NFTA_FIB_F_SADDR`) or destination address (`NFTA_FIB_F_DADDR`) into the first
@@ -574,6 +595,8 @@ enum FieldSource {
     Conntrack { key: u32, direction: Option<CtDirection>, length: u32 },
     /// Packet bytes, at an offset from the link-layer, network or transport header that `base` selects.
     Payload { base: u32, offset: u32, length: u32 },
+    /// A random number (the `numgen` expression).
+    Random { first: u32, count: u32 },
 }
 
 impl FieldSource {
@@ -583,6 +606,7 @@ impl FieldSource {
             | FieldSource::Route { length, .. }
             | FieldSource::Conntrack { length, .. }
             | FieldSource::Payload { length, .. } => *length,
+            FieldSource::Random { .. } => 4,
         }
     }
 }
@@ -609,6 +633,7 @@ fn source_of(field: Field) -> FieldSource {
         Field::Iifkind => FieldSource::Meta { key: NFT_META_IIFKIND, length: 16 },
         Field::Oifkind => FieldSource::Meta { key: NFT_META_OIFKIND, length: 16 },
         Field::Constant(_) => FieldSource::Meta { key: NFT_META_MARK, length: 4 },
+        Field::Random { first, count } => FieldSource::Random { first, count },
         Field::Priority => FieldSource::Meta { key: NFT_META_PRIORITY, length: 4 },
         Field::NextHop(Family::Ipv4) => FieldSource::Route { key: NFT_RT_NEXTHOP4, length: 4 },
         Field::NextHop(Family::Ipv6) => FieldSource::Route { key: NFT_RT_NEXTHOP6, length: 16 },
@@ -649,6 +674,11 @@ fn load(field: Field, register: u32) -> Attributes {
         ),
         FieldSource::Route { key, .. } => {
             expression("rt", Attributes::default().number(NFTA_RT_DREG, register).number(NFTA_RT_KEY, key))
+        }
+        FieldSource::Random { first, count } => {
+            let data =
+                Attributes::default().number(NFTA_NG_DREG, register).number(NFTA_NG_TYPE, NFT_NG_RANDOM);
+            expression("numgen", data.number(NFTA_NG_MODULUS, count).number(NFTA_NG_OFFSET, first))
         }
         FieldSource::Payload { base, offset, length } => {
             let data = Attributes::default()

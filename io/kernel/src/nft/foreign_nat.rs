@@ -45,6 +45,8 @@ pub(crate) fn read(nft: &mut Nftables, ports: &[PublishedPort]) -> Result<Foreig
                 }
             }
         }
+        found.has_kube_proxy |=
+            chains.iter().any(|it| it.table == "kube-proxy" || it.name == "KUBE-SERVICES");
         found.cluster_ranges.extend(cluster_range(&chains, &mut reader));
         reader.failure.map_or(Ok(()), Err)?;
     }

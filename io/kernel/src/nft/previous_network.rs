@@ -1,4 +1,4 @@
-//! Finds the nftables and `iptables-nft` rules that flannel, Calico and their CNI plugins have left.
+//! Finds the nftables and `iptables-nft` rules that flannel, Calico, their CNI plugins and kube-proxy have left.
 
 use std::collections::BTreeSet;
 
@@ -36,6 +36,40 @@ struct Rule {
 pub(crate) fn plan(nft: &mut Nftables, networks: &[&str]) -> Result<RuleRemoval, KernelError> {
     let of_plugins = networks.iter().map(|network| format!("name: \"{network}\" id: "));
     let comments: Vec<String> = COMMENTS.map(String::from).into_iter().chain(of_plugins).collect();
+    plan_for(nft, &TABLES, &comments, leftover_chains)
+}
+
+/// Plans the removal of kube-proxy's rules. The kubelet's chains have the same prefix, and stay.
+pub(crate) fn plan_for_kube_proxy(nft: &mut Nftables) -> Result<RuleRemoval, KernelError> {
+    plan_for(nft, &["kube-proxy"], &[], |chains, _| {
+        let prefixes = [
+            "SERVICES",
+            "EXTERNAL-SERVICES",
+            "NODEPORTS",
+            "POSTROUTING",
+            "MARK-",
+            "FORWARD",
+            "PROXY-",
+            "SVC-",
+            "SVL-",
+            "SEP-",
+            "EXT-",
+            "FW-",
+            "XLB-",
+        ];
+        let is_its = |chain: &&str| {
+            chain.strip_prefix("KUBE-").is_some_and(|rest| prefixes.iter().any(|it| rest.starts_with(it)))
+        };
+        chains.iter().map(String::as_str).filter(is_its).collect()
+    })
+}
+
+fn plan_for(
+    nft: &mut Nftables,
+    tables: &[&str],
+    comments: &[String],
+    select: for<'a> fn(&'a [String], &[Rule]) -> BTreeSet<&'a str>,
+) -> Result<RuleRemoval, KernelError> {
     let mut removal = RuleRemoval::default();
     for (nfproto, family) in FAMILIES.into_iter().chain([(NFPROTO_ARP, "arp")]) {
         let all = Attributes::default();
@@ -43,16 +77,16 @@ pub(crate) fn plan(nft: &mut Nftables, networks: &[&str]) -> Result<RuleRemoval,
             nft.dump_nfproto(NFT_MSG_GETTABLE, nfproto, &all, usize::MAX, |it| text(it, NFTA_TABLE_NAME))?
         {
             let named = Attributes::default().text(NFTA_TABLE_NAME, &table);
-            if TABLES.contains(&table.as_str()) {
+            if tables.contains(&table.as_str()) {
                 removal.batch.push_nfproto(NFT_MSG_DELTABLE, nfproto, 0, named);
                 removal.descriptions.push(format!("table {family} {table}"));
             } else if ["filter", "nat", "mangle", "raw"].contains(&table.as_str()) {
                 let is_here = |body: &[u8]| text(body, NFTA_CHAIN_TABLE).as_ref() == Some(&table);
                 let name = |body: &[u8]| text(body, NFTA_CHAIN_NAME).filter(|_| is_here(body));
                 let chains = nft.dump_nfproto(NFT_MSG_GETCHAIN, nfproto, &named, usize::MAX, name)?;
-                let parse = |body: &[u8]| read_rule(nfproto, body, &comments).filter(|_| is_here(body));
+                let parse = |body: &[u8]| read_rule(nfproto, body, comments).filter(|_| is_here(body));
                 let rules = nft.dump_nfproto(NFT_MSG_GETRULE, nfproto, &named, usize::MAX, parse)?;
-                removal.add((nfproto, family, &table), &leftover_chains(&chains, &rules), &rules);
+                removal.add((nfproto, family, &table), &select(&chains, &rules), &rules);
             }
         }
     }

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use tartan_dataplane::nftables::{Chain, Data, Table, TableFamily, TableId};
+use tartan_dataplane::nftables::{Chain, Set, Table, TableFamily, TableId};
 use tartan_dataplane::{Element, Notice, Row, Step, StepError};
 
 use super::elements;
@@ -19,6 +19,8 @@ use super::writer::{
 use crate::wire;
 use crate::{KernelError, Refused};
 
+const PRUNE_ATTEMPTS: usize = 8;
+
 /// The tables of the ruleset.
 #[derive(Debug)]
 pub(crate) struct Tables {
@@ -29,7 +31,7 @@ pub(crate) struct Tables {
     /// True if tables in the kernel that are not declared must be kept.
     keeps_undeclared: bool,
     /// The tables that were declared after the last read. A previous agent may have left elements in them that nobody
-    /// has seen, so the next write replaces them.
+    /// has seen, so the next write deletes those.
     unread: BTreeSet<TableId>,
     /// The elements of tables that are not needed.
     waiting: BTreeSet<Element>,
@@ -82,7 +84,7 @@ impl Tables {
             .iter()
             .chain(&self.unneeded)
             .find(|it| (it.id.family, it.id.name) == (family, name))?;
-        let set = table.sets.iter().find(|it| it.name == set && it.data != Data::Counter)?;
+        let set = table.sets.iter().find(|it| it.name == set && !it.data.is_dynamic())?;
         Some(list.filter_map(|bytes| elements::decode(table.id, set, bytes)).collect())
     }
 
@@ -92,6 +94,31 @@ impl Tables {
         self.unread.clear();
         all.extend(self.waiting.iter().cloned());
         Ok(all)
+    }
+
+    /// Deletes the elements that packets have added to a set, unless they satisfy `keep`.
+    pub(crate) fn prune(
+        &mut self,
+        table: TableId,
+        set: &'static Set,
+        keep: &dyn Fn(&Element) -> bool,
+    ) -> Result<(), KernelError> {
+        let is_stale = |bytes: &[u8]| elements::decode(table, set, bytes).filter(|element| !keep(element));
+        let mut stale = elements::dump(&mut self.writer.nft, table, set, is_stale)?;
+        // An element that has expired meanwhile makes its whole transaction fail.
+        for _ in 0..PRUNE_ATTEMPTS {
+            let mut txn = Transaction::new(WriteMode { one_per_message: true, ..self.writer.mode() });
+            (0..)
+                .zip(&stale)
+                .for_each(|(index, it)| txn.element(Origin::Step(index), false, table, it.into()));
+            let Err(rejections) = self.writer.commit(txn) else { break };
+            let gone: BTreeSet<usize> = rejections
+                .iter()
+                .filter_map(|(it, _)| if let Origin::Step(index) = it { Some(*index) } else { None })
+                .collect();
+            stale = (0..).zip(stale).filter(|(index, _)| !gone.contains(index)).map(|(_, it)| it).collect();
+        }
+        Ok(())
     }
 
     /// Returns the family and name of each table of the ruleset that is in the kernel.
@@ -188,7 +215,7 @@ impl Tables {
             let is_in =
                 |tables: &[Table]| tables.iter().any(|it| (it.id.family, it.id.name) == (family, &name));
             let is_deleted = if is_in(&self.needed) {
-                mode.recreate || self.unread.iter().any(|id| (id.family, id.name) == (family, &name))
+                mode.recreate
             } else {
                 is_in(&self.unneeded) || !self.keeps_undeclared
             };
@@ -199,11 +226,17 @@ impl Tables {
         for table in self.needed.clone() {
             let batch = txn.at(Origin::Table);
             batch.add_table(table.id.family, table.id.name, mode.flags);
-            if !mode.recreate && !self.unread.contains(&table.id) {
+            if !mode.recreate {
                 batch.clear_table(table.id);
                 let found = self.names(NFT_MSG_GETCHAIN, table.id).unwrap_or_default();
                 let extra = found.iter().filter(|name| table.chains.iter().all(|chain| chain.name != **name));
                 extra.for_each(|name| batch.delete_chain(table.id, name));
+                if self.unread.contains(&table.id) {
+                    // What packets have added stays, so that session affinity survives a restart.
+                    let found = self.names(NFT_MSG_GETSET, table.id).unwrap_or_default();
+                    let sets = table.sets.iter().filter(|set| found.iter().any(|name| *name == set.name));
+                    sets.filter(|set| !set.data.is_dynamic()).for_each(|set| batch.empty_set(table.id, set));
+                }
             }
             batch.fill_table(&table);
         }
@@ -322,14 +355,14 @@ impl Tables {
     }
 }
 
-/// Reads the elements of tables from the kernel, apart from the counters that packets have added.
+/// Reads the elements of tables from the kernel, apart from those that packets have added.
 fn read_elements<'a>(
     nft: &mut Nftables,
     tables: impl IntoIterator<Item = &'a Table>,
 ) -> Result<Vec<Element>, KernelError> {
     let mut all = Vec::new();
     for table in tables {
-        for set in table.sets.iter().filter(|set| set.data != Data::Counter) {
+        for set in table.sets.iter().filter(|set| !set.data.is_dynamic()) {
             all.extend(elements::dump(nft, table.id, set, |bytes| elements::decode(table.id, set, bytes))?);
         }
     }

@@ -225,6 +225,8 @@ pub(crate) const NFT_DYNSET_OP_UPDATE: u32 = 1;
 pub(crate) const NFTA_DYNSET_SET_NAME: u16 = 1;
 pub(crate) const NFTA_DYNSET_OP: u16 = 3;
 pub(crate) const NFTA_DYNSET_SREG_KEY: u16 = 4;
+pub(crate) const NFTA_DYNSET_SREG_DATA: u16 = 5;
+pub(crate) const NFTA_DYNSET_TIMEOUT: u16 = 6;
 pub(crate) const NFTA_DYNSET_EXPR: u16 = 7;
 
 // enum nft_payload_bases
@@ -341,6 +343,16 @@ pub(crate) const NFT_NG_RANDOM: u32 = 1;
 pub(crate) const NFTA_NG_DREG: u16 = 1;
 pub(crate) const NFTA_NG_MODULUS: u16 = 2;
 pub(crate) const NFTA_NG_TYPE: u16 = 3;
+pub(crate) const NFTA_NG_OFFSET: u16 = 4;
+
+// enum nft_reject_types, enum nft_reject_inet_code
+pub(crate) const NFT_REJECT_TCP_RST: u32 = 1;
+pub(crate) const NFT_REJECT_ICMPX_UNREACH: u32 = 2;
+pub(crate) const NFT_REJECT_ICMPX_PORT_UNREACH: u8 = 1;
+
+// enum nft_reject_attributes
+pub(crate) const NFTA_REJECT_TYPE: u16 = 1;
+pub(crate) const NFTA_REJECT_ICMP_CODE: u16 = 2;
 
 // --- linux/netfilter/nf_tables_compat.h and linux/netfilter/xt_comment.h ---
 

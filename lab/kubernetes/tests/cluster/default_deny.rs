@@ -43,8 +43,11 @@ fn promoted_suggestions_keep_a_node_port_and_dns_working() {
     works(&pods[1].netns, service[0], 80);
     cluster.wait_for_name("guide", "client", &service);
 
-    let everything = cluster.ok(&["tartan", "policy", "suggest", "--since", "20s"]);
-    assert!(!everything.contains("coredns-observed"), "{everything}");
+    // The command fails if it sees the pings of an earlier test, because no NetworkPolicy can allow them.
+    match cluster.kubectl(&["tartan", "policy", "suggest", "--since", "20s"]) {
+        Ok(policies) => assert!(!policies.contains("coredns-observed"), "{policies}"),
+        Err(error) => assert!(error.to_string().contains("coredns gets no policy"), "{error}"),
+    }
     cluster
         .apply(&cluster.ok(&["tartan", "policy", "suggest", "-n", "guide", "--default-deny", "--staged"]))
         .unwrap();

@@ -121,6 +121,7 @@ fn publish(client: &KubeClient, number: u32, owner: &KubeNode) -> Result<()> {
             ports: read.ports.into(),
             service_account: read.service_account,
             unhealthy: false,
+            role: None,
             names: Vec::new(),
             mac: None,
             since_ms: 0,

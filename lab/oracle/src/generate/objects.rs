@@ -86,11 +86,11 @@ fn service(dice: &mut Dice, name: &str) -> PolicyObject {
         let number = dice.pick(&PORTS);
         let named = Ports::Named(dice.pick(&PORT_NAMES).to_owned());
         let target = if dice.is_one_in(3) { named } else { Ports::Range(number, number) };
-        ServicePort { protocol: protocol(dice), port: number, target }
+        ServicePort { name: String::new(), protocol: protocol(dice), port: number, node_port: 0, target }
     };
     let selector = [(dice.pick(&LABELS).to_owned(), dice.pick(&VALUES).to_owned())].into();
     let ports = (0..=dice.roll(2)).map(|_| port(dice)).collect();
-    let spec = ServiceSpec { selector, ports, addresses: Vec::new() };
+    let spec = ServiceSpec { selector, ports, ..ServiceSpec::default() };
     let namespace = dice.pick(&NAMESPACES);
     object(PolicyObjectKind::Service, Some(namespace), name, &BTreeMap::new(), &spec)
 }

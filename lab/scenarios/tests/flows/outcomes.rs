@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use socket2::Type;
 use tartan_model::Family;
 use tartan_scenarios::policies::apply;
-use tartan_scenarios::{inside, run_command, wait_until};
+use tartan_scenarios::{holds_within, inside, run_command, wait_until};
 
 use crate::testbed::{PORT, TIMEOUT, Testbed, flows, flush_conntrack, tartan};
 
@@ -37,9 +37,8 @@ fn failed_connections_have_an_outcome_and_a_cause() {
     };
     let [works, refused, silent] =
         [json!([7000, "established"]), json!([7001, "refused"]), json!([7002, "unanswered"])];
-    wait_until("all outcomes are known", TIMEOUT, || {
-        outcomes(&[]) == json!([works, refused, silent, works, refused, silent])
-    });
+    let expected = json!([works, refused, silent, works, refused, silent]);
+    assert!(holds_within(TIMEOUT, || outcomes(&[]) == expected), "{:#?}", flows(&bed.lab, &[]));
     assert_eq!(outcomes(&["--failed", "--last", "2"]), json!([refused, silent]));
 
     bed.lab.lab(&["fault", "add", "partition", "n1", "n2"]).ok();

@@ -1,10 +1,11 @@
 //! Names the Services that connections went through. One agent lists them when needed, so that no agent has to watch them.
 
 use std::collections::HashMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use tartan_api::rpc::Request;
+use tartan_api::services::ServiceRow;
 use tartan_objects::object::{Object, PolicyObject};
 
 use crate::client::agent::{Agent, SERVICE};
@@ -14,29 +15,65 @@ const LIFETIME: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub(crate) struct ServiceNames {
-    names: HashMap<std::net::IpAddr, String>,
+    names: HashMap<IpAddr, String>,
+    /// The Services by external address and port. A node port has no address.
+    ports: HashMap<(Option<IpAddr>, u16), String>,
     read_at: Option<Instant>,
 }
 
 impl ServiceNames {
-    /// Returns `NAMESPACE/NAME` of the Service with a cluster IP, or else the address itself.
+    /// Returns `NAMESPACE/NAME` of the Service that a connection's destination was translated for, or else the address itself.
     pub(crate) fn name(&mut self, address: SocketAddr, agent: &Agent) -> String {
         if self.read_at.is_none_or(|time| time.elapsed() > LIFETIME) {
             self.read(agent);
         }
-        self.names.get(&address.ip()).cloned().unwrap_or_else(|| address.to_string())
+        let by_port = || {
+            [Some(address.ip()), None].into_iter().find_map(|host| self.ports.get(&(host, address.port())))
+        };
+        self.names.get(&address.ip()).or_else(by_port).cloned().unwrap_or_else(|| address.to_string())
     }
 
     /// While the store is unreachable, the previous names stay.
     fn read(&mut self, agent: &Agent) {
-        let objects = agent.ask::<Vec<Object>>(&Request::Get { kind: SERVICE, name: None });
         self.read_at = Some(Instant::now());
-        let Ok(objects) = objects else { return };
-        self.names.clear();
-        for object in &objects {
-            if let Object::Policy(PolicyObject::Service(service)) = object {
-                self.names.extend(service.spec.addresses.iter().map(|address| (*address, object.name())));
+        if let Ok(rows) = agent.ask::<Vec<ServiceRow>>(&Request::Services) {
+            (self.names, self.ports) = Default::default();
+            for row in rows {
+                let ports = row.ports.iter().map(|port| (port.port, port.node_port));
+                self.add(
+                    &format!("{}/{}", row.namespace, row.name),
+                    (&row.addresses, &row.external_addresses),
+                    ports,
+                );
             }
+        } else if let Ok(objects) = agent.ask::<Vec<Object>>(&Request::Get { kind: SERVICE, name: None }) {
+            (self.names, self.ports) = Default::default();
+            for object in &objects {
+                if let Object::Policy(PolicyObject::Service(service)) = object {
+                    let ports = service
+                        .spec
+                        .ports
+                        .iter()
+                        .map(|it| (it.port, Some(it.node_port).filter(|port| *port != 0)));
+                    self.add(&object.name(), (&service.spec.addresses, &[]), ports);
+                }
+            }
+        }
+    }
+
+    fn add(
+        &mut self,
+        name: &str,
+        (own, external): (&[IpAddr], &[IpAddr]),
+        ports: impl Iterator<Item = (u16, Option<u16>)>,
+    ) {
+        self.names.extend(own.iter().map(|address| (*address, name.into())));
+        for (port, node_port) in ports {
+            let keys = external
+                .iter()
+                .map(|address| (Some(*address), port))
+                .chain(node_port.map(|port| (None, port)));
+            self.ports.extend(keys.map(|key| (key, name.into())));
         }
     }
 }

@@ -68,8 +68,7 @@ struct Wanted {
 /// Fails if the file is invalid, or the API server does not answer or refuses, unless the agent can start without this.
 pub(crate) fn create_network(args: &CreateNetwork) -> Result<()> {
     let is_old = !args.again && args.state_dir.join("node.json").exists();
-    let has_network =
-        || ApiServer::of_this_pod().and_then(|api| api.list(NETWORKS)).is_ok_and(|all| !all.is_empty());
+    let has_network = || api_server(args).and_then(|api| api.list(NETWORKS)).is_ok_and(|all| !all.is_empty());
     match create(args, if is_old { OUTAGE } else { PATIENCE }) {
         // Wrong settings or a refused change must not keep the node from the network that there is.
         Err(error) if !args.wait && !args.again && (is_old || has_network()) => {
@@ -78,15 +77,20 @@ pub(crate) fn create_network(args: &CreateNetwork) -> Result<()> {
         outcome => say(format_args!("{}", outcome?)),
     }
     if args.wait {
-        say(format_args!("{}", verdict::wait(&ApiServer::of_this_pod()?)?));
+        say(format_args!("{}", verdict::wait(&api_server(args)?)?));
     }
     Ok(())
+}
+
+fn api_server(args: &CreateNetwork) -> Result<ApiServer, ApiError> {
+    let files = tartan_api::api_servers::files(&args.state_dir, |name| std::env::var(name).ok());
+    Ok(ApiServer::of_this_pod()?.also_at(&files))
 }
 
 /// Returns the outcome in words.
 fn create(args: &CreateNetwork, mut patience: Duration) -> Result<String> {
     let wanted = read(&args.file)?;
-    let (api, start) = (ApiServer::of_this_pod()?, Instant::now());
+    let (api, start) = (api_server(args)?, Instant::now());
     loop {
         let error = match attempt(&api, &wanted, args.again) {
             Ok(outcome) => return Ok(outcome),

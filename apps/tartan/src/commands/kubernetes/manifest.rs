@@ -35,7 +35,7 @@ Examples:
   # only in clusters where Calico was never installed
   tartan manifest --calico-crds | kubectl create -f -
 
---set accepts the keys under `spec` of a ClusterNetwork, and image, imagePullSecrets, interface, cniBinDir, cniConfDir, apiServerHost, apiServerPort, secrets, metrics, flowMetrics, flowFile, healthPort, metricsPort, sleevePort, resources and tolerations. Values are YAML, so a list is written in brackets. In a running cluster, only the network keys that you specify are changed.")]
+--set accepts the keys under `spec` of a ClusterNetwork, and image, imagePullSecrets, interface, cniBinDir, cniConfDir, apiServerHost, apiServerPort, kubeletConfigDir, nodePortAddresses, externalIpRanges, secrets, metrics, flowMetrics, flowFile, healthPort, metricsPort, sleevePort, resources and tolerations. To replace kube-proxy, set network.services=true. Values are YAML, so a list is written in brackets. In a running cluster, only the network keys that you specify are changed.")]
 pub(crate) struct Manifest {
     /// The network's preset: flannel; canal, which adds network policy; calico, with BGP routing; or weave,
     /// one encrypted Ethernet segment [default: flannel in a new cluster]

@@ -173,6 +173,7 @@ fn what_a_node_publishes_is_defined() {
         ports: [NamedPort { name: "http".into(), protocol: Protocol::Tcp, port: 8080 }].into(),
         service_account: "default".parse().ok(),
         unhealthy: false,
+        role: None,
         names: vec!["shop".parse().unwrap()],
         mac: "02:00:5e:10:00:01".parse().ok(),
         since_ms: 1,

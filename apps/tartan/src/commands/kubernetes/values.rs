@@ -40,6 +40,9 @@ struct Values {
     cni_conf_dir: String,
     api_server_host: String,
     api_server_port: Port,
+    kubelet_config_dir: String,
+    node_port_addresses: String,
+    external_ip_ranges: String,
     secrets: Vec<NetworkName>,
     metrics: bool,
     flow_metrics: bool,
@@ -87,12 +90,18 @@ pub(super) fn with_settings(settings: impl Iterator<Item = Setting>) -> Result<(
     let own_keys: Vec<&str> = defaults.keys().map(String::as_str).filter(|key| *key != NETWORK).collect();
     let mut values = Value::Object(defaults.clone());
     let mut names_api_port = false;
-    for Setting { key, value } in settings.filter(|setting| setting.key != FORMER_KEY) {
+    for Setting { key, value } in settings {
+        if key == FORMER_KEY {
+            crate::output::say(format_args!(
+                "warning: --set {FORMER_KEY} has no effect; to replace kube-proxy, use --set network.services=true"
+            ));
+            continue;
+        }
         if let Some(word) = value.as_str().filter(|_| key == "preset") {
             preset(word).map_err(|error| Usage(format!("--set preset: {error}")))?;
         }
         names_api_port |= key == "apiServerPort";
-        let is_own = key.split('.').next().is_some_and(|first| own_keys.contains(&first));
+        let is_own = key.split('.').next().is_some_and(|first| first == NETWORK || own_keys.contains(&first));
         set(&mut values, (!is_own).then_some(NETWORK).into_iter().chain(key.split('.')), value);
         // Each on its own, so that the message names it.
         if let Err(error) = Values::deserialize(&values) {
@@ -131,6 +140,20 @@ impl Values {
             if !directory.starts_with('/') {
                 return Err((key, format!("{directory:?} is not an absolute path")));
             }
+        }
+        for (key, list) in
+            [("nodePortAddresses", &self.node_port_addresses), ("externalIpRanges", &self.external_ip_ranges)]
+        {
+            if let Some(error) = list
+                .split(',')
+                .filter(|_| !list.is_empty())
+                .find_map(|it| it.parse::<tartan_model::Cidr>().err())
+            {
+                return Err((key, error.to_string()));
+            }
+        }
+        if !self.kubelet_config_dir.starts_with('/') {
+            return Err(("kubeletConfigDir", "write an absolute path".into()));
         }
         let host = &self.api_server_host;
         if !host.is_empty() && host.parse::<Name>().is_err() && host.parse::<std::net::IpAddr>().is_err() {

@@ -1,22 +1,18 @@
 //! Collects the backends of Services from EndpointSlices, for policy rules that refer to Services.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use tartan_decide::Update;
 use tartan_model::{Name, ObjectName};
 use tartan_objects::calico::{CalicoPolicySpec, CalicoRule};
 use tartan_objects::object::PolicyObject;
-use tartan_objects::service::Backend;
-
-use crate::cluster::kube::services::ServiceEndpoints;
+use tartan_services::{Catalog, EndpointSlice};
 
 /// The backends of all Services. Only those of Services that policies refer to are reported to the agent.
 #[derive(Default)]
 pub(super) struct Backends {
-    /// The backends by Service, and then by the name of their EndpointSlice.
-    slices: BTreeMap<ObjectName, BTreeMap<Box<str>, BTreeSet<Backend>>>,
-    /// The Service that each EndpointSlice belongs to.
-    services: BTreeMap<Box<str>, ObjectName>,
+    catalog: Catalog,
     /// The Services that any policy has referred to since the agent started.
     named: BTreeSet<ObjectName>,
 }
@@ -35,32 +31,14 @@ impl Backends {
     }
 
     /// Records an EndpointSlice, or its deletion. Returns updates for the affected Services that policies refer to.
-    pub(super) fn take(&mut self, slice: &str, endpoints: Option<&ServiceEndpoints>) -> Vec<Update> {
-        let service = endpoints.and_then(|endpoints| endpoints.service().parse::<ObjectName>().ok());
-        let old = match &service {
-            Some(service) => self.services.insert(slice.into(), service.clone()),
-            None => self.services.remove(slice),
-        };
-        if let Some(old) = &old
-            && let Some(slices) = self.slices.get_mut(old)
-        {
-            slices.remove(slice);
-            if slices.is_empty() {
-                self.slices.remove(old);
-            }
-        }
-        if let Some((service, endpoints)) = service.as_ref().zip(endpoints) {
-            self.slices.entry(service.clone()).or_default().insert(slice.into(), endpoints.backends());
-        }
-        let changed: BTreeSet<ObjectName> = old.into_iter().chain(service).collect();
+    pub(super) fn take(&mut self, slice: &str, endpoints: Option<Arc<EndpointSlice>>) -> Vec<Update> {
+        let changed = self.catalog.set_slice(slice, endpoints);
         changed.into_iter().filter(|it| self.named.contains(it)).map(|it| self.update(it)).collect()
     }
 
-    /// Builds the update with a Service's backends, without duplicates: an endpoint can briefly be in two slices.
     fn update(&self, service: ObjectName) -> Update {
-        let slices = self.slices.get(&service);
-        let backends = slices.map(|slices| slices.values().flatten().copied().collect::<BTreeSet<_>>());
-        Update::ServiceBackends(service, backends.map(|backends| backends.into_iter().collect()))
+        let backends = self.catalog.backends(&service);
+        Update::ServiceBackends(service, backends)
     }
 }
 
@@ -88,16 +66,17 @@ fn services_of(rule: &CalicoRule) -> [&Option<ObjectName>; 2] {
 mod tests {
     use serde_json::{Value, json};
     use tartan_objects::object::PolicyObjectKind;
+    use tartan_objects::service::Backend;
 
     use super::*;
 
-    fn slice(address: &str, port: Value) -> ServiceEndpoints {
+    fn slice(address: &str, port: Value) -> Arc<EndpointSlice> {
         let metadata = json!({
             "name": "web-x7", "namespace": "shop", "labels": {"kubernetes.io/service-name": "web"},
         });
         let endpoints = json!([{"addresses": [address], "conditions": {"ready": false}}]);
         let slice = json!({"metadata": metadata, "endpoints": endpoints, "ports": [port]});
-        serde_json::from_value(slice).unwrap()
+        Arc::new(serde_json::from_value(slice).unwrap())
     }
 
     fn policy(service: &str) -> PolicyObject {
@@ -116,13 +95,13 @@ mod tests {
         let web: ObjectName = "shop/web".parse().unwrap();
         let backend = |address: &str, port| Backend { address: address.parse().unwrap(), protocol: 6, port };
         let first = slice("10.244.1.2", json!({"port": 8080}));
-        assert_eq!(backends.take("shop/web-x7", Some(&first)), [], "nobody asks");
+        assert_eq!(backends.take("shop/web-x7", Some(first)), [], "nobody asks");
         assert!(!backends.are_needed());
         let expected = Some(vec![backend("10.244.1.2", Some(8080))]);
         assert_eq!(backends.note_object(&policy("web")), [Update::ServiceBackends(web.clone(), expected)]);
         assert_eq!(backends.note_object(&policy("web")), [], "that is known");
         let second = slice("10.244.1.3", json!({"port": null, "protocol": "TCP"}));
-        let changed = backends.take("shop/web-y8", Some(&second));
+        let changed = backends.take("shop/web-y8", Some(second));
         let expected = vec![backend("10.244.1.2", Some(8080)), backend("10.244.1.3", None)];
         assert_eq!(changed, [Update::ServiceBackends(web.clone(), Some(expected))]);
         backends.take("shop/web-x7", None);

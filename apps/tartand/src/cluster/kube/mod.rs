@@ -4,6 +4,7 @@
 //! agent keeps working with the last known state.
 
 mod acceptance;
+mod api_servers;
 mod backends;
 mod blocks;
 mod connection;
@@ -19,7 +20,6 @@ mod own;
 mod reader;
 mod remote_pods;
 mod resources;
-mod services;
 mod twins;
 mod unmigrated_pods;
 mod unreadable;
@@ -45,7 +45,7 @@ use tracing::{error, warn};
 use crate::cluster::entry::not_found;
 use crate::cluster::{
     ClusterBackend, ClusterCommand, Degradations, EventSink, IdentityTaken, KnownNodes, Members, NodeHealth,
-    RemoveNodeError, ServiceTargets, Unconfirmed, Verdict,
+    RemoveNodeError, Unconfirmed, Verdict,
 };
 use crate::node::Identity;
 use crate::reply::{error_chain, failure};
@@ -54,7 +54,8 @@ use members::Heartbeats;
 use nodes::{Nodes, StateOutcome};
 use notices::Notice;
 use reader::SharedReader;
-use services::{Service, ServiceEndpoints};
+use tartan_decide::query::ServiceTargets;
+use tartan_services::{Catalog, EndpointSlice, Service};
 use twins::GroupMerger;
 use writer::{Write, Writer};
 
@@ -105,6 +106,9 @@ impl KubeCluster {
         let thread = thread::Builder::new().name("kube-write".into());
         thread.spawn(move || writer.run(&commands)).context("cannot start a thread")?;
         let reader = SharedReader::new(identity, labels, connection, writes.clone());
+        if let KubeConfig::InCluster { address_files } = config {
+            reader.lock().api_servers.file = address_files.first().cloned();
+        }
         reader.follow_all(&client);
         let heartbeats = Heartbeats::default();
         Ok(Arc::new(KubeCluster {
@@ -210,25 +214,44 @@ impl ClusterBackend for KubeCluster {
         port: u16,
     ) -> Result<Option<ServiceTargets>, Failure> {
         let services: Vec<Service> = self.client.list(&resources::services()).map_err(api_failure)?;
+        let find = |service: &Service| {
+            service
+                .spec
+                .ports
+                .iter()
+                .find(|it| (it.protocol.number(), it.port) == (protocol.0, port))
+                .cloned()
+        };
         let called = services.into_iter().filter(|service| service.addresses().contains(&address));
         // Several Services can share an address with different ports. Prefer the one that has this port.
-        let Some(service) = called.min_by_key(|service| !service.has_port(protocol, port)) else {
-            return Ok(None);
-        };
-        let (namespace, name) = service.name();
-        let endpoints = resources::service_endpoints().in_namespace(namespace);
-        let endpoints: Vec<ServiceEndpoints> = self.client.list(&endpoints).map_err(api_failure)?;
-        let missing = || {
+        let Some(service) = called.min_by_key(|service| find(service).is_none()) else { return Ok(None) };
+        let Some(own) = find(&service) else {
             let asked = if protocol.has_ports() { format!(" port {port}") } else { String::new() };
             let message = format!(
-                "{address} belongs to Service {namespace}/{name}, which has no {protocol}{asked}; it has {}",
-                service.ports().join(", ")
+                "{address} belongs to Service {}, which has no {protocol}{asked}; it has {}",
+                service.name,
+                service.port_list()
             );
-            failure(FailureCode::Invalid, message)
+            return Err(failure(FailureCode::Invalid, message));
         };
-        let targets = service.targets((address, port), protocol, &endpoints);
-        let service = format!("{namespace}/{name}");
-        targets.map(|endpoints| Some(ServiceTargets { service, endpoints })).ok_or_else(missing)
+        let slices: Vec<EndpointSlice> = self
+            .client
+            .list(&resources::service_endpoints().in_namespace(service.namespace()))
+            .map_err(api_failure)?;
+        let (mut catalog, family) = (Catalog::default(), tartan_model::Family::of(address));
+        for (number, slice) in slices.into_iter().enumerate() {
+            catalog.set_slice(&number.to_string(), Some(Arc::new(slice)));
+        }
+        let ready = tartan_services::targets(&catalog, &service, &own, family).into_iter();
+        Ok(Some(ServiceTargets {
+            service: service.name.to_string(),
+            endpoints: ready
+                .filter(|it| it.endpoint.readiness == tartan_services::Readiness::Ready)
+                .map(|it| it.address)
+                .collect(),
+            reason: tartan_services::why_unserved(&catalog, &service, &own, family),
+            masqueraded_by: None,
+        }))
     }
 
     fn put(&self, object: &Object) -> Result<Action, Failure> {

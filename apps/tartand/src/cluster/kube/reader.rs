@@ -1,7 +1,6 @@
 //! Converts watch events into updates for the agent and tasks for the writer. Runs on the Kubernetes client's thread.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Instant;
@@ -9,15 +8,17 @@ use std::time::Instant;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tartan_decide::Update;
+use tartan_decide::{ServiceUpdate, Update};
 use tartan_model::{Cidr, NodeId, ObjectName, Vni};
 use tartan_objects::apiserver::{
     AddressBlock, ConditionStatus, KubeNode, KubeStatus, NodeEndpoints, NodeState,
 };
 use tartan_objects::object::{Object, ObjectKey, ObjectKind, PolicyObjectKind};
+use tartan_services::{EndpointSlice, Service};
 use tartan_store_kube::{Event, KubeClient, RawValue, Resource};
 use tracing::warn;
 
+use crate::cluster::kube::api_servers::ApiServers;
 use crate::cluster::kube::backends::Backends;
 use crate::cluster::kube::connection::Connection;
 use crate::cluster::kube::load_balancer::Feed;
@@ -26,7 +27,6 @@ use crate::cluster::kube::notices::Notice;
 use crate::cluster::kube::object::{ReadObject, Subject, read_object};
 use crate::cluster::kube::remote_pods::{self, RemotePods};
 use crate::cluster::kube::resources::Group;
-use crate::cluster::kube::services::{LocalServices, Service, ServiceEndpoints};
 use crate::cluster::kube::twins::GroupMerger;
 use crate::cluster::kube::unmigrated_pods::{AttachedPod, UnmigratedPods};
 use crate::cluster::kube::unreadable::Unreadable;
@@ -72,12 +72,9 @@ pub(super) struct Reader {
     complaints: Vec<(Subject, String)>,
     nodes: Nodes,
     sources: AddressSources,
-    /// Every API server address seen since the agent started. None is ever removed: a server that stops withdraws its
-    /// address, but must be reachable when it starts again.
-    api_servers: BTreeSet<SocketAddr>,
+    pub(super) api_servers: ApiServers,
     /// The watches that were started on demand. They are off by default, as a cluster may have very many Services.
     on_demand: BTreeSet<&'static str>,
-    services: LocalServices,
     load_balancers: Feed,
     backends: Backends,
     twins: GroupMerger,
@@ -124,9 +121,8 @@ impl SharedReader {
                 complaints: Vec::new(),
                 nodes: Nodes::new(identity.clone()),
                 sources: AddressSources::default(),
-                api_servers: BTreeSet::new(),
+                api_servers: ApiServers::default(),
                 on_demand: BTreeSet::new(),
-                services: LocalServices::default(),
                 load_balancers: Feed::default(),
                 backends: Backends::default(),
                 twins: GroupMerger::default(),
@@ -369,6 +365,12 @@ impl Reader {
     fn end_list(&mut self, part: &'static str) {
         self.connection.set_failure(part, None);
         if self.pending.remove(part) {
+            let parts = [SERVICES, SERVICE_ENDPOINTS];
+            if parts.contains(&part)
+                && parts.iter().all(|it| self.on_demand.contains(it) && !self.pending.contains(it))
+            {
+                self.update([Update::Services(ServiceUpdate::Listed)]);
+            }
             self.report_sync_state();
         }
     }
@@ -435,6 +437,10 @@ impl Reader {
                 self.update([Update::PodCidrs(node.pod_cidrs())]);
                 self.report(ClusterEvent::RuntimeError(node.network_error().map(str::to_owned)));
             }
+        }
+        let is_draining = node.as_ref().is_none_or(KubeNode::is_draining);
+        if self.node.as_ref().is_none_or(|old| old.is_draining() != is_draining) {
+            self.update([Update::Services(ServiceUpdate::Draining(is_draining))]);
         }
         self.node = node.map(Box::new);
         self.write(Write::Node(self.node.clone()));
@@ -541,25 +547,24 @@ impl Reader {
 
     fn take_service(&mut self, name: &str, service: Option<Service>) {
         self.load_balancers.take_service(name, service.as_ref());
-        let announced = self.services.take_service(name, service.as_ref());
-        self.update(announced.map(Update::Services));
+        self.update(
+            name.parse().map(|name| Update::Services(ServiceUpdate::Service(name, service.map(Arc::new)))),
+        );
     }
 
-    fn take_service_endpoints(&mut self, name: &str, endpoints: Option<ServiceEndpoints>) {
-        let announced = self.services.take_endpoints(name, endpoints.as_ref(), &self.name);
-        let backends = self.backends.take(name, endpoints.as_ref());
-        self.update(announced.map(Update::Services).into_iter().chain(backends));
+    fn take_service_endpoints(&mut self, name: &str, endpoints: Option<EndpointSlice>) {
+        let endpoints = endpoints.map(Arc::new);
+        let backends = self.backends.take(name, endpoints.clone());
+        self.update(
+            backends.into_iter().chain([Update::Services(ServiceUpdate::Slice(name.into(), endpoints))]),
+        );
     }
 
     /// Records the endpoints of the Service `kubernetes`. Host policies must allow traffic to them, because packets to
     /// the Service are translated to these addresses.
-    fn take_api_servers(&mut self, _: &str, endpoints: Option<ServiceEndpoints>) {
-        let before = self.api_servers.len();
-        let found = endpoints.iter().flat_map(ServiceEndpoints::backends);
-        self.api_servers.extend(found.filter_map(|it| Some(SocketAddr::new(it.address, it.port?))));
-        if self.api_servers.len() > before {
-            self.update([Update::StoreServers(self.api_servers.clone())]);
-        }
+    fn take_api_servers(&mut self, _: &str, endpoints: Option<EndpointSlice>) {
+        let servers = self.api_servers.take(endpoints.as_ref());
+        self.update(servers.map(Update::StoreServers));
     }
 
     fn take_flannel(&mut self, name: &str, node: Option<KubeNode>) {
@@ -624,6 +629,11 @@ impl Reader {
         // Never give Services addresses from the network's pools. IPPools replace these only while IPPools exist.
         self.load_balancers
             .take_network(name, versions.iter().flat_map(|network| network.ranges()).collect());
+        let has_services = versions.iter().any(|network| network.services);
+        self.api_servers.set_network(name, has_services);
+        if has_services {
+            self.follow_services();
+        }
         if versions.iter().any(|network| network.service_mesh) {
             self.follow_services_of_mesh();
         }

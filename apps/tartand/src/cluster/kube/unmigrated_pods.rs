@@ -41,6 +41,7 @@ impl AttachedPod {
             ports: details.ports.into(),
             service_account: details.service_account,
             unhealthy: false,
+            role: None,
             names: Vec::new(),
             mac: None,
             since_ms: 0,

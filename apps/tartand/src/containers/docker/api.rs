@@ -10,7 +10,7 @@ use serde_json::Value;
 use tartan_api::container::pod_name_for;
 use tartan_api::docker::{DRIVER, interface_name};
 use tartan_containers::{Engine, EngineError};
-use tartan_model::{Cidr, IfName, PodName};
+use tartan_model::{Cidr, IfName, PodName, ServiceRole};
 
 /// Default timeout for a request to Docker.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -85,6 +85,8 @@ pub(super) struct Container {
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Inspection {
+    #[serde(default)]
+    image: String,
     config: Config,
     state: State,
     host_config: HostConfig,
@@ -94,6 +96,7 @@ pub(super) struct Inspection {
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Config {
+    stop_signal: Option<String>,
     labels: Option<BTreeMap<String, String>>,
 }
 
@@ -207,6 +210,18 @@ impl Docker {
         Ok(containers.into_iter().find(|container| container.name() == held.name))
     }
 
+    /// Returns a container's role in Services, and its stop signal as the user wrote it.
+    pub(super) fn role(&self, id: &str) -> Result<(ServiceRole, Option<String>), EngineError> {
+        let Inspection { image, config: Config { labels, stop_signal }, .. } = self.inspect(id)?;
+        let labels = labels.unwrap_or_default();
+        let of_image = match self.engine.get(&format!("/images/{image}/json"), REQUEST_TIMEOUT) {
+            // Without the image, any label may be inherited.
+            Err(EngineError::Refused { status: 404, .. }) => labels.clone(),
+            image => crate::containers::labels_at(&image?, "/Config/Labels"),
+        };
+        Ok((ServiceRole::new(&labels, &of_image), stop_signal))
+    }
+
     fn get<T: DeserializeOwned>(&self, path: &str, time: Duration) -> Result<T, EngineError> {
         let read = serde_json::from_value(self.engine.get(path, time)?);
         read.map_err(|error| EngineError::Broken { path: path.into(), source: error.into() })
@@ -255,6 +270,10 @@ impl Container {
     /// Returns the pod name that Tartan uses for this container.
     pub(super) fn pod(&self) -> Option<PodName> {
         pod_name_for(self.name(), &self.id.parse().ok()?).ok()
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.state == "paused"
     }
 
     pub(super) fn is_running(&self) -> bool {

@@ -4,10 +4,10 @@
 mod api;
 mod dns;
 mod driver;
-mod held_ports;
 mod network;
 mod ports;
 mod records;
+mod roles;
 mod settings;
 mod watch;
 

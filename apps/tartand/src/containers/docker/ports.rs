@@ -12,9 +12,9 @@ use tartan_api::rpc::{Failure, FailureCode};
 use tartan_decide::Phase;
 use tartan_model::{AttachmentKey, Cidr, Family, HostPort, PodName, Port, Runtime};
 
-use super::held_ports::HeldPorts;
 use super::time_left;
 use crate::event::{Event, Inbox};
+use crate::held_ports::HeldPorts;
 use crate::kernel::Needs;
 use crate::pods::{PodRequest, RuntimeReport};
 use crate::query::{RuntimeInterface, View};

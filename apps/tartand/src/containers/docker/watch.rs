@@ -22,6 +22,7 @@ use tracing::{debug, info, warn};
 
 use super::api::{Container, Docker, Network};
 use super::records::NetworkRecord;
+use super::roles::Roles;
 use super::{DnsSetting, LOOP_TIMEOUT, Shared, network};
 use crate::containers::InternalSubnets;
 use crate::event::Event;
@@ -33,7 +34,8 @@ use crate::reply::error_chain;
 /// The query, decoded, is `filters={"type":["container","network"]}`.
 const EVENTS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%7D";
 /// The event actions that can affect a container's interfaces.
-const ACTIONS: [&str; 7] = ["start", "die", "destroy", "connect", "disconnect", "rename", "health_status"];
+const ACTIONS: [&str; 8] =
+    ["unpause", "start", "die", "destroy", "connect", "disconnect", "rename", "health_status"];
 /// Interval between two checks of whether Docker is running.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay after an event, so that Docker's API reflects the change before it is read.
@@ -77,6 +79,7 @@ pub(in crate::containers) struct Watcher {
     pools: Vec<Cidr>,
     /// True if the cluster had no pools for the network `tartan` at the last comparison.
     awaits_pools: bool,
+    roles: Roles,
 }
 
 /// The snapshot of the agent's state that is compared with Docker's.
@@ -107,6 +110,7 @@ impl Watcher {
             handled_until: 0,
             pools: Vec::new(),
             awaits_pools: false,
+            roles: Roles::default(),
         }
     }
 
@@ -170,6 +174,7 @@ impl Watcher {
         if self.ends_within(Duration::ZERO) {
             return ControlFlow::Break(());
         }
+        event.into_iter().for_each(|event| self.roles.take_event(event, &self.shared.inbox));
         let now = Instant::now();
         let is_about_network = |event: &Value| {
             let text = |key: &str| event.get(key).and_then(Value::as_str);
@@ -264,6 +269,7 @@ impl Watcher {
         self.remove_unconfined(&networks, &there);
         let network = self.check_network(&networks, &known.pools, is_full)?;
         let containers = self.docker.containers()?;
+        self.roles.retain_running(&containers);
         let mut described = Ok(());
         for interface in there {
             let id = held.get(&interface.key.interface).copied().unwrap_or_default();
@@ -277,6 +283,8 @@ impl Watcher {
                 }
                 // An error for one container does not stop the others from being processed.
                 described = described.and(self.describe(interface, container));
+                described =
+                    described.and(self.roles.update(interface, container, &self.docker, &self.shared.inbox));
             }
         }
         described?;

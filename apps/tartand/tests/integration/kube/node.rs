@@ -66,6 +66,7 @@ impl TestNode {
             public_addresses: Vec::new(),
         };
         let parts = Parts {
+            services: tartan_decide::ServiceSettings::default(),
             swept_file: None,
             identity: identity.clone(),
             uplink,

@@ -15,8 +15,8 @@ use tracing::error;
 
 use super::{Assigner, Change, Settings};
 use crate::cluster::kube::connection::Connection;
-use crate::cluster::kube::services::Service;
 use crate::cluster::kube::writer::Follow;
+use tartan_services::Service;
 
 /// The inputs of the assigner thread. The thread starts when the first IPPool for load balancers appears.
 #[derive(Default)]
@@ -75,7 +75,7 @@ impl Feed {
     }
 
     pub(crate) fn take_service(&mut self, name: &str, service: Option<&Service>) {
-        let is_load_balancer = service.is_some_and(Service::is_load_balancer);
+        let is_load_balancer = service.is_some_and(|service| service.spec.is_load_balancer());
         let was_load_balancer = !is_load_balancer && self.services.remove(name);
         self.services.extend(is_load_balancer.then(|| name.to_owned()));
         if is_load_balancer || was_load_balancer {

@@ -3,7 +3,6 @@
 
 mod feed;
 mod lease;
-mod plan;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,12 +18,12 @@ use tartan_store_kube::{KubeClient, KubeError};
 use tracing::{info, warn};
 
 use crate::cluster::kube::connection::Connection;
-use crate::cluster::kube::services::Service;
 use crate::cluster::kube::{notices, resources};
 use crate::cluster::{ClusterEvent, ClusterNote};
 use crate::reply::error_chain;
 use lease::Election;
-use plan::{Assignment, Settings, plan};
+use tartan_services::Service;
+use tartan_services::load_balancer::{Assignment, Settings, plan};
 
 pub(super) use feed::Feed;
 
@@ -146,7 +145,7 @@ impl Assigner {
             match self.write(&assignment) {
                 Ok(true) => {
                     let addresses = assignment.addresses.values().copied().collect();
-                    self.assigned.insert(assignment.service.uid().into(), addresses);
+                    self.assigned.insert(assignment.service.uid.clone(), addresses);
                 }
                 Ok(false) => is_complete = false,
                 // An admission webhook may refuse one Service, which must not hold up the others.
@@ -154,7 +153,7 @@ impl Assigner {
                 Err(error) => return Err(error),
             }
             for problem in &assignment.problems {
-                let key = (assignment.service.uid().to_owned(), problem.to_string());
+                let key = (assignment.service.uid.clone(), problem.to_string());
                 if !self.reported.contains(&key) {
                     self.post_event(assignment.service, "NoLoadBalancerAddress", &key.1);
                 }
@@ -170,11 +169,11 @@ impl Assigner {
     fn report_other_controllers(&mut self, services: &[Service], assignments: &[Assignment<'_>]) {
         let mut before = std::mem::take(&mut self.assigned);
         let planned: BTreeMap<&str, &Assignment<'_>> =
-            assignments.iter().map(|it| (it.service.uid(), it)).collect();
+            assignments.iter().map(|it| (it.service.uid.as_str(), it)).collect();
         let reported = std::mem::take(&mut self.contested);
         for service in services {
-            let own = before.remove(service.uid()).filter(|own| !own.is_empty());
-            let is_replaced = |address: Option<IpAddr>| match (&own, planned.get(service.uid())) {
+            let own = before.remove(service.uid.as_str()).filter(|own| !own.is_empty());
+            let is_replaced = |address: Option<IpAddr>| match (&own, planned.get(service.uid.as_str())) {
                 (Some(own), _) => address.is_none_or(|address| !own.contains(&address)),
                 (None, Some(plan)) => {
                     address.is_none_or(|address| !plan.addresses.values().any(|it| *it == address))
@@ -184,14 +183,18 @@ impl Assigner {
             let is_foreign = |address: Option<IpAddr>| {
                 own.is_some() || address.is_none_or(|it| !self.settings.contains(it))
             };
-            let is_contested = service.ingress().any(|address| is_replaced(address) && is_foreign(address));
-            if is_contested && !reported.contains(service.uid()) {
+            let is_contested = service
+                .ingress
+                .iter()
+                .map(|it| it.address)
+                .any(|address| is_replaced(address) && is_foreign(address));
+            if is_contested && !reported.contains(service.uid.as_str()) {
                 let message = "Tartan and another controller both assign this Service's address; turn the other one off, as with \
                                --disable=servicelb on k3s, or set a loadBalancerClass";
                 self.post_event(service, "LoadBalancerAddressReplaced", message);
             }
-            if is_contested || reported.contains(service.uid()) {
-                self.contested.insert(service.uid().into());
+            if is_contested || reported.contains(service.uid.as_str()) {
+                self.contested.insert(service.uid.clone());
             }
         }
     }
@@ -200,12 +203,12 @@ impl Assigner {
     fn write(&self, Assignment { service, addresses, .. }: &Assignment<'_>) -> Result<bool, KubeError> {
         let wanted: Vec<_> =
             service.families().iter().filter_map(|family| addresses.get(family)).copied().collect();
-        if service.ingress().flatten().eq(wanted.iter().copied()) {
+        if service.load_balancer_addresses().eq(wanted.iter().copied()) {
             return Ok(true);
         }
         let ingress: Vec<Value> = wanted.iter().map(|address| json!({"ip": address})).collect();
-        let patch = json!({"metadata": {"resourceVersion": service.version()}, "status": {"loadBalancer": {"ingress": ingress}}});
-        let (namespace, name) = service.name();
+        let patch = json!({"metadata": {"resourceVersion": service.version}, "status": {"loadBalancer": {"ingress": ingress}}});
+        let (namespace, name) = (service.namespace(), service.name.name.as_str());
         match self.client.merge_status(&resources::services(), &format!("{namespace}/{name}"), &patch) {
             Err(error) if error.refusal().is_some_and(|refusal| matches!(refusal.code, 404 | 409)) => {
                 Ok(false)
@@ -218,9 +221,9 @@ impl Assigner {
     }
 
     fn post_event(&self, service: &Service, reason: &str, message: &str) {
-        let (namespace, name) = service.name();
+        let (namespace, name) = (service.namespace(), service.name.name.as_str());
         warn!("Service {namespace}/{name}: {reason}: {message}");
-        let event = notices::service_event((namespace, name), service.uid(), reason, message);
+        let event = notices::service_event((namespace, name), service.uid.as_str(), reason, message);
         if let Err(error) = self.client.create(&resources::events(namespace), &event) {
             warn!("cannot create an Event for Service {namespace}/{name}: {}", error_chain(&error));
         }

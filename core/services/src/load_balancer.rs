@@ -8,33 +8,33 @@ use tartan_model::{Cidr, Family};
 use tartan_objects::calico::{AssignmentMode, IpPoolSpec};
 use thiserror::Error;
 
-use crate::cluster::kube::services::Service;
+use crate::Service;
 
 /// The `loadBalancerClass` of the Services that ask for an address from an IPPool.
 const CLASS: &str = "calico";
 /// Calico's annotations that request addresses or pools, as JSON lists.
-const ADDRESSES: &str = "projectcalico.org/loadBalancerIPs";
-const POOLS: [(Family, &str); 2] =
+pub const ADDRESSES: &str = "projectcalico.org/loadBalancerIPs";
+pub const POOLS: [(Family, &str); 2] =
     [(Family::Ipv4, "projectcalico.org/ipv4pools"), (Family::Ipv6, "projectcalico.org/ipv6pools")];
 
 /// The objects that decide which addresses Services get.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Settings {
+pub struct Settings {
     /// All IPPools, by name.
-    pub(super) pools: BTreeMap<String, IpPoolSpec>,
+    pub pools: BTreeMap<String, IpPoolSpec>,
     /// The ranges of each IPReservation. A Service gets a reserved address only if it requests that exact address.
-    pub(super) reserved: BTreeMap<String, Vec<Cidr>>,
+    pub reserved: BTreeMap<String, Vec<Cidr>>,
     /// The pools of each ClusterNetwork.
-    pub(super) networks: BTreeMap<String, Vec<Cidr>>,
+    pub networks: BTreeMap<String, Vec<Cidr>>,
     /// The addresses of nodes that lie in a pool for load balancers.
-    pub(super) node_addresses: BTreeSet<IpAddr>,
+    pub node_addresses: BTreeSet<IpAddr>,
     /// True if only Services with the [`CLASS`], a Calico annotation or `spec.loadBalancerIP` get an address.
-    pub(super) only_on_request: bool,
+    pub only_on_request: bool,
 }
 
 /// The reason why a Service lacks an address.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub(super) enum Problem {
+pub enum Problem {
     #[error("the annotation {0} is not a JSON list of strings")]
     BadAnnotation(&'static str),
     #[error("{0:?} is not an IP address")]
@@ -54,10 +54,10 @@ pub(super) enum Problem {
 }
 
 /// The desired addresses of one Service.
-pub(super) struct Assignment<'a> {
-    pub(super) service: &'a Service,
-    pub(super) addresses: BTreeMap<Family, IpAddr>,
-    pub(super) problems: Vec<Problem>,
+pub struct Assignment<'a> {
+    pub service: &'a Service,
+    pub addresses: BTreeMap<Family, IpAddr>,
+    pub problems: Vec<Problem>,
 }
 
 /// What a Service requests for one address family.
@@ -69,17 +69,17 @@ enum Request {
 
 impl Settings {
     /// Returns true if some IPPool is for load balancers.
-    pub(super) fn has_pools(&self) -> bool {
+    pub fn has_pools(&self) -> bool {
         self.ranges().next().is_some()
     }
 
     /// Returns true if an address is in a pool for load balancers.
-    pub(super) fn contains(&self, address: IpAddr) -> bool {
+    pub fn contains(&self, address: IpAddr) -> bool {
         self.ranges().any(|(_, range, _)| range.contains(address))
     }
 
     /// Returns true if [`plan`] needs the labels of namespaces.
-    pub(super) fn selects_namespaces(&self) -> bool {
+    pub fn selects_namespaces(&self) -> bool {
         self.ranges().any(|(_, _, spec)| spec.namespace_selector.is_some())
     }
 
@@ -102,13 +102,13 @@ impl Settings {
     fn manages(&self, service: &Service) -> bool {
         let mut keys = POOLS.map(|(_, key)| key).into_iter().chain([ADDRESSES]);
         let asks = keys.any(|key| service.annotation(key).is_some());
-        let is_wanted = !self.only_on_request || service.requested_address().is_some();
+        let is_wanted = !self.only_on_request || requested_address(service).is_some();
         // An address outside the pools means that another controller, such as a cloud provider's, was faster.
         let is_foreign = |ingress: Option<IpAddr>| ingress.is_none_or(|it| !self.contains(it));
-        service.is_load_balancer()
-            && match service.class() {
+        service.spec.is_load_balancer()
+            && match service.spec.load_balancer_class.as_deref() {
                 Some(class) => class == CLASS,
-                None => asks || is_wanted && !service.ingress().any(is_foreign),
+                None => asks || is_wanted && !service.ingress.iter().map(|it| it.address).any(is_foreign),
             }
     }
 
@@ -192,6 +192,10 @@ fn free_address(range: Cidr, excluded: &[Cidr], used: &BTreeSet<IpAddr>) -> Opti
         .filter(|first| !used.contains(first) && !excluded.iter().any(|other| other.contains(*first)))
 }
 
+fn requested_address(service: &Service) -> Option<&str> {
+    service.spec.load_balancer_ip.as_deref().filter(|address| !address.is_empty())
+}
+
 fn list(service: &Service, key: &'static str) -> Result<Vec<String>, Problem> {
     service
         .annotation(key)
@@ -202,7 +206,7 @@ fn list(service: &Service, key: &'static str) -> Result<Vec<String>, Problem> {
 fn requests(service: &Service) -> Result<BTreeMap<Family, Request>, Problem> {
     let families = service.families();
     let mut texts = list(service, ADDRESSES)?;
-    texts.extend(service.requested_address().filter(|_| texts.is_empty()).map(str::to_owned));
+    texts.extend(requested_address(service).filter(|_| texts.is_empty()).map(str::to_owned));
     let mut requests = BTreeMap::new();
     for text in texts {
         let address: IpAddr = text.parse().map_err(|_| Problem::BadAddress(text))?;
@@ -222,20 +226,21 @@ fn requests(service: &Service) -> Result<BTreeMap<Family, Request>, Problem> {
 ///
 /// A Service keeps its current address while the address that it requests is unavailable. If two Services have the same
 /// address, the older one keeps it.
-pub(super) fn plan<'a>(
+pub fn plan<'a>(
     settings: &Settings,
     services: &'a [Service],
     namespaces: &BTreeMap<String, BTreeMap<String, String>>,
 ) -> Vec<Assignment<'a>> {
     let (mut managed, others): (Vec<&Service>, Vec<&Service>) =
         services.iter().partition(|it| settings.manages(it));
-    managed.sort_by_key(|service| (service.created(), service.name()));
+    managed.sort_by_key(|service| (&service.created, &service.name));
     let mut used: BTreeSet<IpAddr> = others.iter().flat_map(|service| service.addresses()).collect();
     let (mut assignments, mut open) = (Vec::new(), Vec::new());
     for (index, service) in managed.iter().copied().enumerate() {
         let mut assignment = Assignment { service, addresses: BTreeMap::new(), problems: Vec::new() };
         let families = service.families();
-        for address in service.ingress().flatten().filter(|address| families.contains(&Family::of(*address)))
+        for address in
+            service.load_balancer_addresses().filter(|address| families.contains(&Family::of(*address)))
         {
             // Keep the address unless an older managed Service has it. Unmanaged Services do not count.
             let is_taken = || {
@@ -262,11 +267,11 @@ pub(super) fn plan<'a>(
         if assignment.addresses.get(&family).is_some_and(|address| settings.still_fits(&request, *address)) {
             continue;
         }
-        let labels = namespaces.get(assignment.service.name().0).unwrap_or(&no_labels);
+        let labels = namespaces.get(assignment.service.namespace()).unwrap_or(&no_labels);
         // A Service may request one of its own external addresses.
         let is_own = |address: &IpAddr| {
             let holders = services.iter().filter(|it| it.addresses().contains(address));
-            holders.map(Service::name).eq([assignment.service.name()]) && !assigned.contains(address)
+            holders.map(|it| &it.name).eq([&assignment.service.name]) && !assigned.contains(address)
         };
         let nothing = BTreeSet::new();
         let taken =
@@ -320,7 +325,7 @@ mod tests {
         let line = |it: Assignment<'_>| {
             let addresses = it.addresses.values().map(ToString::to_string);
             let parts = addresses.chain(it.problems.iter().map(|problem| format!("{problem:?}")));
-            format!("{} {}", it.service.name().1, parts.collect::<Vec<_>>().join(" "))
+            format!("{} {}", it.service.name.name, parts.collect::<Vec<_>>().join(" "))
         };
         plan(settings, services, &BTreeMap::new()).into_iter().map(line).collect()
     }

@@ -11,10 +11,10 @@ use tartan_model::{HostPort, Protocol};
 
 /// Another program has bound the port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct InUse;
+pub(crate) struct InUse;
 
 /// The sockets of published ports.
-pub(super) struct HeldPorts {
+pub(crate) struct HeldPorts {
     /// Each port's socket, or `None` if binding failed for a reason other than a conflict, or if `limit` was reached.
     sockets: BTreeMap<HostPort, Option<Socket>>,
     /// Maximum number of sockets: half of the descriptors that the agent may open. Further ports are only checked.
@@ -22,13 +22,13 @@ pub(super) struct HeldPorts {
 }
 
 impl HeldPorts {
-    pub(super) fn new() -> HeldPorts {
+    pub(crate) fn new() -> HeldPorts {
         let descriptors = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft);
         HeldPorts { sockets: BTreeMap::new(), limit: usize::try_from(descriptors / 2).unwrap_or(usize::MAX) }
     }
 
     /// Reserves a port by binding a socket to it. Succeeds if the port is already reserved.
-    pub(super) fn hold(&mut self, port: HostPort) -> Result<(), InUse> {
+    pub(crate) fn hold(&mut self, port: HostPort) -> Result<(), InUse> {
         if !self.sockets.contains_key(&port) {
             let socket = match bind(&port) {
                 Err(error) if error.kind() == ErrorKind::AddrInUse => return Err(InUse),
@@ -40,7 +40,7 @@ impl HeldPorts {
     }
 
     /// Releases all ports except `ports`.
-    pub(super) fn retain(&mut self, ports: &BTreeSet<HostPort>) {
+    pub(crate) fn retain(&mut self, ports: &BTreeSet<HostPort>) {
         self.sockets.retain(|port, _| ports.contains(port));
     }
 }

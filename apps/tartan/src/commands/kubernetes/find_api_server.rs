@@ -1,0 +1,66 @@
+//! `tartan find-api-server`: tells the agent at which address the kubelet reaches the API server. It runs in a container of its
+//! own, so that the agent never sees the kubelet's credentials.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, Result};
+use clap::Args;
+use serde_json::Value;
+use tartan_api::api_servers::OF_KUBELET;
+
+use crate::output::say;
+
+/// The names of the kubelet's kubeconfig with kubeadm, with k3s and RKE2, and with most other installers.
+const FILES: [&str; 3] = ["kubelet.conf", "kubelet.kubeconfig", "kubeconfig"];
+
+#[derive(Debug, Args)]
+pub(crate) struct FindApiServer {
+    /// The directory with the kubelet's kubeconfig
+    #[arg(value_name = "DIR")]
+    folder: PathBuf,
+    /// The agent's state directory
+    #[arg(long, value_name = "DIR", default_value = "/var/lib/tartan")]
+    state_dir: PathBuf,
+}
+
+pub(crate) fn find_api_server(args: &FindApiServer) -> Result<()> {
+    let found = FILES.iter().find_map(|name| address(&std::fs::read_to_string(args.folder.join(name)).ok()?));
+    let Some(address) = found else {
+        say(format_args!(
+            "warning: kubeletConfigDir has no kubeconfig of the kubelet; without kube-proxy, set kubeletConfigDir or apiServerHost"
+        ));
+        return Ok(());
+    };
+    let file = args.state_dir.join(OF_KUBELET);
+    tartan_files::replace(&file, address.as_bytes(), 0o644)
+        .with_context(|| format!("cannot write {}", file.display()))?;
+    say(format_args!("the kubelet reaches the API server at {address}"));
+    Ok(())
+}
+
+/// Returns `HOST:PORT` of the first cluster in a kubeconfig.
+fn address(kubeconfig: &str) -> Option<String> {
+    let kubeconfig: Value = serde_saphyr::from_str(kubeconfig).ok()?;
+    let server = kubeconfig
+        .pointer("/clusters/0/cluster/server")?
+        .as_str()?
+        .strip_prefix("https://")?
+        .split('/')
+        .next()?;
+    let has_port = server.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    Some(if has_port { server.into() } else { format!("{server}:443") })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_port_defaults_to_that_of_https() {
+        let of = |server: &str| super::address(&format!("clusters: [{{cluster: {{server: '{server}'}}}}]"));
+        let found =
+            ["https://192.0.2.1:6443", "https://[fd00::1]/", "https://api.example.com", "http://a"].map(of);
+        assert_eq!(
+            found.each_ref().map(Option::as_deref),
+            [Some("192.0.2.1:6443"), Some("[fd00::1]:443"), Some("api.example.com:443"), None]
+        );
+    }
+}

@@ -1,0 +1,139 @@
+//! Serves the ports on which load balancers check a Kubernetes node, as kube-proxy does.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+use socket2::{Domain, Socket, Type};
+use tartan_http::{Handler, Reply, Serving};
+use tartan_model::ObjectName;
+
+/// The port of `/healthz` and `/livez`.
+const NODE_PORT: u16 = 10_256;
+/// The interval at which the event loop confirms that it runs, and tries busy ports again.
+const INTERVAL: Duration = Duration::from_secs(3);
+/// The node is unhealthy if its rules have not been current for this long.
+const MAX_AGE: Duration = Duration::from_secs(60);
+
+struct Facts {
+    current_at: Instant,
+    is_draining: bool,
+    /// The Service of each `healthCheckNodePort`, and the number of its ready endpoints on this node.
+    services: BTreeMap<u16, (ObjectName, usize)>,
+}
+
+#[derive(Clone)]
+struct Port {
+    number: u16,
+    facts: Arc<Mutex<Facts>>,
+}
+
+pub(super) struct HealthPorts {
+    facts: Arc<Mutex<Facts>>,
+    servers: BTreeMap<u16, io::Result<Serving>>,
+    has_changed: bool,
+    check_at: Option<Instant>,
+}
+
+fn lock(facts: &Mutex<Facts>) -> MutexGuard<'_, Facts> {
+    facts.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl HealthPorts {
+    pub(super) fn new(now: Instant) -> HealthPorts {
+        let facts =
+            Arc::new(Mutex::new(Facts { current_at: now, is_draining: false, services: BTreeMap::new() }));
+        HealthPorts { facts, servers: BTreeMap::new(), has_changed: false, check_at: None }
+    }
+
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.check_at
+    }
+
+    /// Returns true if another program has kube-proxy's port.
+    pub(super) fn is_shared(&self) -> bool {
+        matches!(self.servers.get(&NODE_PORT), Some(Err(error)) if error.kind() == ErrorKind::AddrInUse)
+    }
+
+    pub(super) fn failures(&self) -> impl Iterator<Item = String> {
+        let failed = self.servers.iter().filter_map(|(port, server)| Some((port, server.as_ref().err()?)));
+        failed.map(|(port, error)| {
+            format!("cannot serve the health checks of load balancers on port {port}: {error}")
+        })
+    }
+
+    pub(super) fn note(&mut self, name: &ObjectName, check: Option<(u16, usize)>) {
+        let services = &mut lock(&self.facts).services;
+        self.has_changed |=
+            services.extract_if(.., |_, (other, _)| other == name).count() > 0 || check.is_some();
+        services.extend(check.map(|(port, endpoints)| (port, (name.clone(), endpoints))));
+    }
+
+    pub(super) fn settle(&mut self, is_active: bool, is_current: bool, is_draining: bool, now: Instant) {
+        let mut facts = lock(&self.facts);
+        (facts.current_at, facts.is_draining) =
+            (if is_current { now } else { facts.current_at }, is_draining);
+        let is_due = self.check_at.map_or(is_active, |at| now >= at || !is_active);
+        if !std::mem::take(&mut self.has_changed) && !is_due {
+            return;
+        }
+        let wanted: Vec<u16> =
+            facts.services.keys().copied().chain([NODE_PORT]).filter(|_| is_active).collect();
+        // Stopping a server waits for its handlers, which need the lock.
+        drop(facts);
+        self.servers.retain(|port, server| wanted.contains(port) && server.is_ok());
+        for number in wanted {
+            let serve = |listener| {
+                tartan_http::serve_on(listener, Arc::new(Port { number, facts: self.facts.clone() }))
+                    .map_err(io::Error::other)
+            };
+            self.servers.entry(number).or_insert_with(|| listen(number).and_then(serve));
+        }
+        self.check_at = is_active.then(|| now + INTERVAL);
+    }
+}
+
+fn listen(port: u16) -> io::Result<TcpListener> {
+    let on = |address: IpAddr| {
+        let socket = Socket::new(Domain::for_address(SocketAddr::new(address, port)), Type::STREAM, None)?;
+        socket.set_reuse_address(true)?;
+        if address.is_ipv6() {
+            socket.set_only_v6(false)?;
+        }
+        socket.bind(&SocketAddr::new(address, port).into())?;
+        socket.listen(128).map(|()| socket.into())
+    };
+    on(Ipv6Addr::UNSPECIFIED.into()).or_else(|error| {
+        if error.kind() == ErrorKind::AddrInUse { Err(error) } else { on(Ipv4Addr::UNSPECIFIED.into()) }
+    })
+}
+
+impl Handler for Port {
+    fn handle(&self, path: &str, _: &str) -> Reply {
+        let facts = lock(&self.facts);
+        let is_live = facts.current_at.elapsed() < MAX_AGE;
+        let (is_healthy, body) = match (facts.services.get(&self.number), path) {
+            (Some((service, endpoints)), _) => {
+                let service = json!({"namespace": service.namespace, "name": service.name});
+                (
+                    is_live && *endpoints > 0,
+                    json!({"service": service, "localEndpoints": endpoints, "serviceProxyHealthy": is_live}),
+                )
+            }
+            (None, "/livez") if self.number == NODE_PORT => (is_live, json!({"healthy": is_live})),
+            (None, "/healthz") if self.number == NODE_PORT => (
+                is_live && !facts.is_draining,
+                json!({"healthy": is_live, "nodeEligible": !facts.is_draining}),
+            ),
+            (None, _) => return Reply::text(404, "use /healthz or /livez\n"),
+        };
+        Reply {
+            status: if is_healthy { 200 } else { 503 },
+            content_type: "application/json",
+            body: body.to_string(),
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! The work for Services that is not a matter of desired kernel objects: ports, sysctls, stale conntrack entries, health
+//! checks, and answering for LoadBalancer addresses.
+
+mod affinity;
+mod announcer;
+mod health;
+pub(crate) mod kube_proxy;
+mod node_ports;
+mod stale_flows;
+mod sysctls;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::net::IpAddr;
+use std::time::Instant;
+
+use tartan_decide::{Scope, ServiceUpdate, Update, World, query};
+use tartan_model::{Code, ObjectName};
+
+use crate::kernel::{KernelSync, Needs, NodeKernel};
+use crate::monitor::{Conditions, Context, Monitored, Samples};
+use crate::poll::PollSet;
+use crate::state::NodeState;
+use affinity::Affinities;
+use announcer::Announcer;
+use health::HealthPorts;
+use node_ports::NodePorts;
+use stale_flows::StaleFlows;
+use sysctls::Sysctls;
+
+pub(crate) struct Services {
+    is_in_kubernetes: bool,
+    /// The Services whose decisions have changed since [`Services::settle`] last ran.
+    changed: BTreeSet<ObjectName>,
+    have_nodes_changed: bool,
+    /// The Services that are not announced yet, because the kernel lacks their rules.
+    unloaded: BTreeSet<ObjectName>,
+    node_ports: NodePorts,
+    sysctls: Sysctls,
+    stale_flows: StaleFlows,
+    affinities: Affinities,
+    announcer: Announcer,
+    health: HealthPorts,
+    kube_proxy_runs: bool,
+    has_kube_proxy_rules: bool,
+}
+
+impl Services {
+    pub(crate) fn new(
+        state: &mut NodeState,
+        kernel: &mut impl NodeKernel,
+        is_in_kubernetes: bool,
+        now: Instant,
+    ) -> anyhow::Result<Services> {
+        let is_loaded = kernel.for_services().is_some_and(tartan_kernel::Kernel::has_services_table);
+        state.apply(Update::Services(ServiceUpdate::Loaded(is_loaded)));
+        Ok(Services {
+            is_in_kubernetes,
+            changed: BTreeSet::new(),
+            have_nodes_changed: true,
+            unloaded: BTreeSet::new(),
+            node_ports: NodePorts::new(),
+            sysctls: Sysctls::default(),
+            stale_flows: StaleFlows::new(now)?,
+            affinities: Affinities::default(),
+            announcer: Announcer::default(),
+            health: HealthPorts::new(now),
+            kube_proxy_runs: false,
+            has_kube_proxy_rules: false,
+        })
+    }
+
+    pub(crate) fn register<'a>(&'a self, polls: &mut PollSet<'a>) {
+        self.stale_flows.register(polls);
+        polls.tick_at(
+            [self.node_ports.deadline(), self.affinities.deadline(), self.health.deadline()]
+                .into_iter()
+                .flatten(),
+        );
+    }
+
+    /// Does what must precede the kernel's changes, and adds the scopes that this makes dirty.
+    pub(crate) fn prepare(
+        &mut self,
+        dirty: &mut BTreeSet<Scope>,
+        state: &mut NodeState,
+        kernel: &mut KernelSync<impl NodeKernel>,
+        now: Instant,
+    ) {
+        let is_cleared = kernel.is_cleared();
+        let Some(kernel) = kernel.kernel().for_services().filter(|_| state.world().local.in_sync()) else {
+            return;
+        };
+        let concerns_ports = dirty.iter().any(|scope| matches!(scope, Scope::Services | Scope::Service(_)));
+        if !self.is_in_kubernetes
+            && let Some(busy) = self.node_ports.hold(state.world(), concerns_ports, now)
+        {
+            state.apply(Update::Services(ServiceUpdate::BusyPorts(busy)));
+            dirty.extend(state.take_dirty());
+        }
+        self.sysctls.release(kernel, state.world().services.table().filter(|_| !is_cleared));
+        self.have_nodes_changed |= dirty.iter().any(|scope| matches!(scope, Scope::Node | Scope::Peer(_)));
+        self.changed.extend(
+            dirty
+                .iter()
+                .filter_map(|scope| if let Scope::Service(name) = scope { Some(name.clone()) } else { None }),
+        );
+    }
+
+    /// Does what must follow the kernel's changes.
+    pub(crate) fn settle(
+        &mut self,
+        state: &mut NodeState,
+        sync: &mut KernelSync<impl NodeKernel>,
+        now: Instant,
+    ) {
+        if !state.world().local.in_sync() || sync.kernel().for_services().is_none() {
+            return;
+        }
+        let is_active = state.world().services.table().is_some() && !sync.is_cleared();
+        let is_loaded = is_active && (state.world().services.is_loaded() || sync.view().has_services_table());
+        if is_loaded != state.world().services.is_loaded() {
+            state.apply(Update::Services(ServiceUpdate::Loaded(is_loaded)));
+        }
+        let (world, changed) = (state.world(), mem::take(&mut self.changed));
+        for name in &changed {
+            let balancers = if is_active { world.services.proxy().balancers(name).0 } else { Vec::new() };
+            self.stale_flows.note(name, &balancers);
+            self.affinities.note(name, &balancers, now);
+            self.health.note(name, query::health_check(world, name).filter(|_| self.is_in_kubernetes));
+        }
+        self.unloaded.extend(changed);
+        for name in self
+            .unloaded
+            .extract_if(.., |name| sync.view().out_of_sync(&Scope::Service(name.clone())).is_empty())
+        {
+            self.announcer.set_service(&name, query::link_addresses(world, &name));
+        }
+        self.announcer.settle(is_active, mem::take(&mut self.have_nodes_changed), || node_names(world));
+        let is_current = is_loaded && self.unloaded.is_empty();
+        self.health.settle(is_loaded && self.is_in_kubernetes, is_current, world.services.is_draining(), now);
+        let Some(kernel) = sync.kernel().for_services() else { return };
+        self.sysctls.set(kernel, world.services.table().filter(|_| is_loaded), &self.announcer.links());
+        self.affinities.settle(kernel, is_loaded, now);
+        self.stale_flows.settle(kernel, world, now);
+    }
+
+    pub(crate) fn refresh(&mut self, needs: Needs, world: &World, kernel: &KernelSync<impl NodeKernel>) {
+        if needs.kernel || needs.firewall {
+            let replaces_kube_proxy = self.is_in_kubernetes && world.services.table().is_some();
+            self.kube_proxy_runs =
+                replaces_kube_proxy && (self.health.is_shared() || kube_proxy::serves_metrics());
+            self.has_kube_proxy_rules = replaces_kube_proxy && kernel.view().foreign_nat().has_kube_proxy;
+            self.sysctls.check_soon();
+        }
+    }
+
+    /// Returns who answers for an address, or `None` if this node takes no part in its election.
+    pub(crate) fn holders(&self, address: IpAddr) -> Option<Vec<String>> {
+        self.announcer.holders(address)
+    }
+
+    pub(crate) fn kube_proxy_runs(&self) -> bool {
+        self.kube_proxy_runs
+    }
+}
+
+fn node_names(world: &World) -> BTreeMap<IpAddr, String> {
+    let own = world.local.node();
+    let nodes = world.peers.iter().chain(&own);
+    nodes.flat_map(|node| node.addresses.iter().map(|it| (it.address(), node.name.to_string()))).collect()
+}
+
+impl Monitored for Services {
+    fn conditions(&self, _: &Context<'_>, out: &mut Conditions) {
+        if self.kube_proxy_runs {
+            out.add(Code::KubeProxyRunning, "kube-proxy still runs on this node, although Tartan handles Services; remove it (docs/guides/services.md#take-over-from-kube-proxy)");
+        } else if self.has_kube_proxy_rules {
+            out.add(Code::KubeProxyRulesLeft, "kube-proxy has left rules on this node, which keep deleted node ports open; run: kubectl tartan remove-kube-proxy-rules");
+        }
+        let busy_ports = self.health.failures().filter(|_| !self.kube_proxy_runs);
+        out.add_each(
+            Code::ServiceHostSetupFailed,
+            busy_ports.chain(self.sysctls.failures()).chain(self.stale_flows.failure()),
+        );
+        self.announcer.conditions(out);
+    }
+
+    fn metrics(&self, context: &Context<'_>, out: &mut Samples) {
+        let services = &context.world.services;
+        let count = services.table().map_or(0, |_| services.proxy().catalog().services().count());
+        out.gauge("services", "Services that this node implements", &[], count);
+        out.gauge(
+            "announced_addresses",
+            "LoadBalancer addresses for which this node answers ARP or NDP",
+            &[],
+            self.announcer.held(),
+        );
+    }
+}

@@ -1,0 +1,91 @@
+//! Follows a connection through a Service that Tartan implements.
+
+use std::net::{IpAddr, SocketAddr};
+
+use tartan_api::explain::{Explain, Party};
+use tartan_dataplane::services::{Frontend, Host};
+use tartan_model::{Family, NodeName, Protocol};
+use tartan_services::{Site, why_unserved};
+
+use crate::query::resolve::address_pairs;
+use crate::services::site::ZONE;
+use crate::{World, addresses};
+
+/// The destinations of connections to one port of a Service.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServiceTargets {
+    /// The Service's namespace and name, such as `shop/web`.
+    pub service: String,
+    /// The endpoints that get new connections.
+    pub endpoints: Vec<SocketAddr>,
+    /// The reason why there is no endpoint.
+    pub reason: String,
+    /// The node whose address the endpoints see in place of the client's.
+    pub masqueraded_by: Option<NodeName>,
+}
+
+/// Returns where this cluster's nodes send a connection, or `None` if it is not for a Service.
+pub fn service_targets(world: &World, query: &Explain) -> Option<ServiceTargets> {
+    world.services.table()?;
+    let proxy = world.services.proxy();
+    let protocol = Protocol::ALL.into_iter().find(|protocol| protocol.number() == query.protocol.0)?;
+    let (from, to) =
+        *address_pairs(world, query).ok()?.first().filter(|_| !matches!(query.destination, Party::Pod(_)))?;
+    let (family, port) = (Family::of(to), query.port);
+    let called = addresses::node_with_address(world, to);
+    let hosts = [Some(Host::Address(to)), called.map(|_| Host::Node(family))];
+    let mut frontends = hosts.into_iter().flatten().map(|host| Frontend { host, protocol, port });
+    let Some((frontend, service)) = frontends.find_map(|frontend| Some((frontend, proxy.owner(frontend)?)))
+    else {
+        return other_port(world, to, query);
+    };
+    let client = addresses::node_at(world, from);
+    let entry =
+        called.or(client).and_then(|id| world.peers.with_local(&world.local).find(|node| node.id == id));
+    let site = Site {
+        node: entry.as_ref().map(|node| node.name.to_string()).unwrap_or_default(),
+        zone: entry.as_ref().and_then(|node| world.objects.node_labels(node).remove(ZONE)),
+        ..Site::default()
+    };
+    let mut found = ServiceTargets {
+        service: service.name.to_string(),
+        endpoints: Vec::new(),
+        reason: String::new(),
+        masqueraded_by: None,
+    };
+    let Some(balancer) = proxy.balancer_on(frontend, &site) else {
+        let reason = proxy.balancers(&service.name).1.first().map(ToString::to_string).unwrap_or_default();
+        return Some(ServiceTargets { reason, ..found });
+    };
+    let is_pod = client.is_some() && !addresses::is_node_address(world, from);
+    let for_outside = balancer
+        .for_outside
+        .filter(|_| !is_pod && (client.is_none() || called.is_some() && called != client));
+    if !balancer.sources.is_empty() && balancer.sources.iter().all(|range| !range.contains(from)) {
+        found.reason = format!("{from} is not in its loadBalancerSourceRanges");
+    } else if balancer.is_refused {
+        found.reason = why_unserved(proxy.catalog(), service, service.frontends().get(&frontend)?.1, family);
+    } else {
+        found.reason = format!("its traffic policy is Local, and node {} has no ready endpoint", site.node);
+        let is_masqueraded = for_outside.is_none()
+            && (balancer.masquerades_pods || !is_pod || entry.as_ref().map(|it| it.id) != client);
+        found.masqueraded_by =
+            is_masqueraded.then(|| entry.as_ref().map_or(world.local.name(), |node| &node.name).clone());
+        // A client outside reaches an external address on some node that has an endpoint.
+        found.endpoints = for_outside.filter(|_| entry.is_some()).unwrap_or(balancer.endpoints);
+    }
+    Some(found)
+}
+
+/// Describes a connection to a cluster address whose Service lacks the port.
+fn other_port(world: &World, address: IpAddr, query: &Explain) -> Option<ServiceTargets> {
+    let service =
+        world.services.proxy().catalog().services().find(|it| it.spec.addresses.contains(&address))?;
+    let reason = format!("it has no {} port {}; it has {}", query.protocol, query.port, service.port_list());
+    Some(ServiceTargets {
+        service: service.name.to_string(),
+        endpoints: Vec::new(),
+        reason,
+        masqueraded_by: None,
+    })
+}

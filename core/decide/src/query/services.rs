@@ -1,0 +1,239 @@
+//! Answers questions about Services, for commands and for the agent's components.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use tartan_api::container::NAMESPACE;
+use tartan_api::services::{ServiceEndpointRow, ServicePortRow, ServiceRow};
+use tartan_model::{Family, Feature, IfName, InterfaceAddress, Node, ObjectName};
+use tartan_objects::object::{PolicyObject, PolicyObjectKind};
+use tartan_objects::service as stored;
+use tartan_services::election::Ballot;
+use tartan_services::{Readiness, Service, targets};
+
+use crate::bgp::services::{is_excluded, ranges};
+use crate::services::definitions::{preview, time_of};
+use crate::services::has_services;
+use crate::services::site::on_link;
+use crate::{World, bgp};
+
+/// An address that one node on the uplink answers for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LinkAddress {
+    pub address: IpAddr,
+    pub link: IfName,
+    /// This node's address in the same subnet.
+    pub own: InterfaceAddress,
+    pub ballot: Ballot,
+}
+
+/// Returns the addresses of a Service that are announced by ARP or NDP on this node's uplink.
+pub fn link_addresses(world: &World, name: &ObjectName) -> Vec<LinkAddress> {
+    let proxy = world.services.proxy();
+    let service =
+        proxy.catalog().service(name).filter(|it| world.services.table().is_some() && !it.has_other_proxy);
+    let Some((service, uplink)) = service.zip(world.local.uplink()) else { return Vec::new() };
+    let elect = |address: IpAddr| {
+        let own = on_link(world, address)?;
+        let neighbors = neighbors(world, address);
+        let candidates =
+            accepting(world, service, &neighbors).map(|node| Arc::from(node.name.as_str())).collect();
+        let is_silent = |node: &str| proxy.is_silent(node);
+        let ballot =
+            Ballot::new(address, world.local.name().as_str().into(), candidates, neighbors.len(), is_silent);
+        Some(LinkAddress { address, link: uplink.name.clone(), own, ballot })
+    };
+    service.load_balancer_addresses().filter_map(elect).collect()
+}
+
+/// Returns the nodes that have an address in the same subnet.
+fn neighbors(world: &World, address: IpAddr) -> Vec<Node> {
+    world
+        .peers
+        .with_local(&world.local)
+        .filter(|node| node.addresses.iter().any(|it| it.network().contains(address)))
+        .collect()
+}
+
+/// Returns the nodes that accept a Service's traffic from outside.
+fn accepting<'a>(world: &World, service: &Service, nodes: &'a [Node]) -> impl Iterator<Item = &'a Node> {
+    let ready = world
+        .services
+        .proxy()
+        .catalog()
+        .endpoints(&service.name)
+        .filter(|it| it.readiness == Readiness::Ready);
+    let with_endpoint: BTreeSet<&str> = ready.filter_map(|endpoint| endpoint.node.as_deref()).collect();
+    nodes.iter().filter(move |node| {
+        node.supports(Feature::Services)
+            && !is_excluded(world, node)
+            && (!service.spec.is_externally_local() || with_endpoint.contains(node.name.as_str()))
+    })
+}
+
+/// Returns a Service's `healthCheckNodePort` and the number of its ready endpoints on this node.
+pub fn health_check(world: &World, name: &ObjectName) -> Option<(u16, usize)> {
+    let catalog = world.services.proxy().catalog();
+    let service = catalog.service(name).filter(|it| !it.has_other_proxy && it.spec.is_externally_local())?;
+    let port =
+        service.spec.health_check_node_port.filter(|port| *port != 0 && world.services.table().is_some())?;
+    let local = catalog.endpoints(name).filter(|it| {
+        it.readiness == Readiness::Ready && it.node.as_deref() == Some(world.local.name().as_str())
+    });
+    let addresses: BTreeSet<IpAddr> = local.map(|endpoint| endpoint.address).collect();
+    let count = |family| addresses.iter().filter(|address| Family::of(**address) == family).count();
+    Some((port, count(Family::Ipv4).max(count(Family::Ipv6))))
+}
+
+/// Lists all Services. `holders` returns who answers for an address, or `None` if this node takes no part in its election.
+pub fn report_services(world: &World, holders: impl Fn(IpAddr) -> Option<Vec<String>>) -> Vec<ServiceRow> {
+    let (catalog, nodes) =
+        (world.services.proxy().catalog(), Vec::from_iter(world.peers.with_local(&world.local)));
+    let by_bgp = if bgp::bgp_routers(world).next().is_some() { ranges(world) } else { Vec::new() };
+    let row = |service: &Service| {
+        let mut endpoints = BTreeSet::new();
+        for (port, family) in
+            service.spec.ports.iter().flat_map(|port| Family::ALL.map(|family| (port, family)))
+        {
+            endpoints.extend(targets(catalog, service, port, family).into_iter().map(|target| {
+                ServiceEndpointRow {
+                    address: target.address.ip(),
+                    port: target.address.port(),
+                    pod: target.endpoint.pod.as_deref().map(Into::into),
+                    node: target.endpoint.node.as_deref().map(Into::into),
+                    ready: target.endpoint.readiness == Readiness::Ready,
+                }
+            }));
+        }
+        let external_addresses: Vec<IpAddr> =
+            service.load_balancer_addresses().chain(service.external_ips()).collect();
+        let announcers = |address: &IpAddr| {
+            let speakers = || {
+                let is_routed =
+                    by_bgp.iter().any(|it| it.contains(*address)) && neighbors(world, *address).is_empty();
+                let has_router = |node: &&Node| {
+                    is_routed
+                        && bgp::has_router(world, node)
+                        && !world.services.proxy().is_silent(node.name.as_str())
+                };
+                accepting(world, service, &nodes)
+                    .filter(has_router)
+                    .map(|node| node.name.to_string())
+                    .collect()
+            };
+            holders(*address).unwrap_or_else(speakers)
+        };
+        let port = |it: &stored::ServicePort| ServicePortRow {
+            port: it.port,
+            protocol: it.protocol.to_string(),
+            node_port: Some(it.node_port).filter(|port| *port != 0),
+        };
+        ServiceRow {
+            namespace: service.namespace().into(),
+            name: service.name.name.to_string(),
+            kind: service.spec.kind.clone().unwrap_or_else(|| "ClusterIP".into()),
+            addresses: service.spec.addresses.clone(),
+            ports: service.spec.ports.iter().map(port).collect(),
+            endpoints: endpoints.into_iter().collect(),
+            announced_by: Vec::from_iter(
+                external_addresses.iter().flat_map(announcers).collect::<BTreeSet<String>>(),
+            ),
+            external_addresses,
+        }
+    };
+    catalog.services().map(row).collect()
+}
+
+/// Returns the addresses of the Service with the DNS name `NAME` or `NAME.NAMESPACE`, unless the client cannot reach it.
+pub fn service_addresses(world: &World, name: &str, client: IpAddr) -> Vec<IpAddr> {
+    let client = world.workloads.with_address(client);
+    let own = client.map_or(NAMESPACE, |client| client.pod.namespace.as_str());
+    let (name, namespace) = name.split_once('.').unwrap_or((name, own));
+    let Ok(name) = format!("{namespace}/{name}").to_ascii_lowercase().parse::<ObjectName>() else {
+        return Vec::new();
+    };
+    let is_reachable = client.is_none_or(|client| {
+        let network = world.services.derived().networks.get(&name);
+        let mut interfaces = world.workloads.siblings(&client.key).chain([client]);
+        interfaces.any(|it| !it.is_internal() && network.is_none_or(|network| *network == it.network))
+    });
+    let service = world
+        .services
+        .proxy()
+        .catalog()
+        .service(&name)
+        .filter(|_| is_reachable && world.services.table().is_some());
+    service.map(|service| service.spec.addresses.clone()).unwrap_or_default()
+}
+
+/// Writes addresses and node ports into Services that are about to be stored, so that they never change. What a stored
+/// version has is kept. `now_ms` is the time since the Unix epoch.
+///
+/// # Errors
+/// Fails with a message if a Service is invalid, or requests something that is taken.
+pub fn complete_services(world: &World, objects: &mut [stored::Service], now_ms: u64) -> Result<(), String> {
+    if !has_services(world) || world.workloads.reports_own_pods() {
+        return Ok(());
+    }
+    for (object, created) in objects.iter_mut().zip(now_ms..).filter(|(it, _)| !it.spec.selector.is_empty()) {
+        let name = object.metadata.object_name();
+        if let Some(PolicyObject::Service(old)) =
+            world.policy.object(PolicyObjectKind::Service, &name).map(Arc::as_ref)
+        {
+            keep_assigned(object, old);
+        }
+        let declared = world.services.derived().declared_since.get(&name).copied();
+        object.metadata.annotations.created.get_or_insert_with(|| time_of(declared.unwrap_or(created)));
+    }
+    let (services, derived) = preview(world, objects);
+    for object in objects {
+        let name = object.metadata.object_name();
+        let service = services.iter().find(|service| service.name == name);
+        let problem = derived.problems.iter().find(|(other, _)| *other == name.to_string());
+        // A LoadBalancer address may arrive later, together with its pool.
+        let is_incomplete = |service: &Service| {
+            let lost_port = service
+                .spec
+                .ports
+                .iter()
+                .zip(&object.spec.ports)
+                .any(|(got, wanted)| got.node_port == 0 && wanted.node_port != 0);
+            lost_port
+                || service.spec.addresses.len()
+                    < object.spec.addresses.len().max(object.spec.ip_families.len()).max(1)
+        };
+        if let Some((_, reason)) = problem.filter(|_| service.is_none_or(is_incomplete)) {
+            return Err(format!("Service {name}: {reason}"));
+        }
+        if let Some(service) = service {
+            let assigned = Vec::from_iter(service.load_balancer_addresses());
+            object.metadata.annotations.load_balancer_addresses =
+                (!assigned.is_empty()).then(|| serde_json::json!(assigned).to_string());
+            object.spec.clone_from(&service.spec);
+        }
+    }
+    Ok(())
+}
+
+fn keep_assigned(new: &mut stored::Service, old: &stored::Service) {
+    let (annotations, spec) = (&mut new.metadata.annotations, &mut new.spec);
+    annotations.created.clone_from(&old.metadata.annotations.created);
+    annotations.load_balancer_addresses.clone_from(&old.metadata.annotations.load_balancer_addresses);
+    if spec.addresses.is_empty() && !spec.is_headless() {
+        let families = spec.families();
+        let kept = old
+            .spec
+            .addresses
+            .iter()
+            .filter(|it| families.is_empty() || families.contains(&Family::of(**it)));
+        let is_single = spec.ip_family_policy.as_deref() == Some("SingleStack");
+        spec.addresses = kept.take(if is_single { 1 } else { 2 }).copied().collect();
+    }
+    let (needs_ports, requested) =
+        (spec.needs_node_ports(), Vec::from_iter(spec.ports.iter().map(|port| port.node_port)));
+    for port in spec.ports.iter_mut().filter(|port| needs_ports && port.node_port == 0) {
+        let same = old.spec.ports.iter().find(|it| (it.protocol, it.port) == (port.protocol, port.port));
+        port.node_port = same.map(|it| it.node_port).filter(|it| !requested.contains(it)).unwrap_or(0);
+    }
+}

@@ -1,0 +1,248 @@
+//! Services: this node's view of them, and the changes that make its decisions outdated.
+//!
+//! In Kubernetes, Services and EndpointSlices arrive as updates. Elsewhere, [`definitions`] derives them from stored objects
+//! and from the labels of containers.
+
+pub(crate) mod choice;
+pub(crate) mod definitions;
+mod members;
+pub(crate) mod site;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use tartan_dataplane::services::Options;
+use tartan_model::{Cidr, NodeId, ObjectName, Protocol};
+use tartan_objects::object::PolicyObjectKind;
+use tartan_services::{EndpointSlice, Proxy, Readiness, Service};
+
+use crate::{Effects, Scope, Update, World};
+use definitions::Derived;
+use site::Shared;
+
+/// The agent's settings for Services.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ServiceSettings {
+    /// The ranges in which this node's addresses have node ports. `None` selects the default.
+    pub node_port_ranges: Option<Vec<Cidr>>,
+    /// The ranges that `externalIPs` must be in. `None` allows any address.
+    pub external_ip_ranges: Option<Vec<Cidr>>,
+}
+
+/// A change of the inputs that only Services have.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ServiceUpdate {
+    Settings(ServiceSettings),
+    /// A Service of Kubernetes, or its deletion.
+    Service(ObjectName, Option<Arc<Service>>),
+    /// An EndpointSlice of Kubernetes with its name, or its deletion.
+    Slice(String, Option<Arc<EndpointSlice>>),
+    /// All Services and EndpointSlices of Kubernetes have arrived.
+    Listed,
+    /// The node ports that other programs of this node use.
+    BusyPorts(BTreeSet<(Protocol, u16)>),
+    /// The peers that do not answer probes.
+    SilentPeers(BTreeSet<NodeId>),
+    /// Whether Kubernetes is about to remove this node.
+    Draining(bool),
+    /// Whether the kernel has the table for Services.
+    Loaded(bool),
+}
+
+/// The addresses of one Service that attract traffic from outside to this node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Exposed {
+    /// All addresses, if only nodes with an endpoint accept that traffic, and this node has one.
+    pub(crate) local: BTreeSet<IpAddr>,
+    /// The LoadBalancer addresses, if all nodes accept it.
+    pub(crate) anywhere: BTreeSet<IpAddr>,
+}
+
+/// The results that the next batch must recompute.
+#[derive(Debug, Clone, Default)]
+struct Stale {
+    site: bool,
+    local_pods: bool,
+    definitions: bool,
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct Services {
+    proxy: Proxy,
+    settings: ServiceSettings,
+    is_listed: bool,
+    is_draining: bool,
+    is_loaded: bool,
+    busy_ports: BTreeSet<(Protocol, u16)>,
+    silent: BTreeSet<NodeId>,
+    silent_names: BTreeSet<String>,
+    /// False if there is certainly no stored Service and no container that declares one.
+    may_have_definitions: bool,
+    derived: Derived,
+    shared: Shared,
+    table: Option<Options>,
+    /// An entry for each Service of type LoadBalancer, and for each other Service that has something to announce.
+    exposed: BTreeMap<ObjectName, Exposed>,
+    stale: Stale,
+}
+
+/// Returns true if a network asks Tartan to implement Services.
+pub fn has_services(world: &World) -> bool {
+    world.networks.iter().any(|network| network.services)
+}
+
+impl Services {
+    pub fn proxy(&self) -> &Proxy {
+        &self.proxy
+    }
+
+    /// Returns the settings of this node's table for Services, or `None` if it needs no table.
+    pub fn table(&self) -> Option<&Options> {
+        self.table.as_ref()
+    }
+
+    pub fn silent_peers(&self) -> &BTreeSet<NodeId> {
+        &self.silent
+    }
+
+    pub fn is_draining(&self) -> bool {
+        self.is_draining
+    }
+
+    pub fn is_loaded(&self) -> bool {
+        self.is_loaded
+    }
+
+    pub(crate) fn derived(&self) -> &Derived {
+        &self.derived
+    }
+
+    pub(crate) fn exposed(&self) -> impl Iterator<Item = &Exposed> {
+        self.exposed.values()
+    }
+
+    pub(crate) fn scopes(&self) -> impl Iterator<Item = Scope> {
+        self.proxy
+            .catalog()
+            .services()
+            .map(|service| Scope::Service(service.name.clone()))
+            .chain([Scope::Services])
+    }
+
+    /// Applies an update. The end of the batch finds the affected Services, so the result only makes sure that one follows.
+    pub(crate) fn apply(&mut self, update: ServiceUpdate) -> Option<Scope> {
+        let concerns_site = !matches!(update, ServiceUpdate::Service(..) | ServiceUpdate::Slice(..));
+        self.stale.site |= concerns_site;
+        match update {
+            ServiceUpdate::Service(name, service) => self.proxy.set_service(&name, service),
+            ServiceUpdate::Slice(name, slice) => self.proxy.set_slice(&name, slice),
+            ServiceUpdate::Draining(is_draining) => self.is_draining = is_draining,
+            ServiceUpdate::Loaded(is_loaded) => {
+                self.is_loaded = is_loaded;
+                return Some(Scope::Node);
+            }
+            ServiceUpdate::Settings(settings) => self.settings = settings,
+            ServiceUpdate::Listed => self.is_listed = true,
+            ServiceUpdate::BusyPorts(ports) => self.busy_ports = ports,
+            ServiceUpdate::SilentPeers(peers) => self.silent = peers,
+        }
+        concerns_site.then_some(Scope::Services)
+    }
+
+    /// Notes an update of another part of the World, before it is applied.
+    pub(crate) fn note_update(&mut self, update: &Update) {
+        let declares = |it: &tartan_objects::endpoint::PublishedEndpoint| {
+            it.role.as_ref().is_some_and(|it| it.declaration.is_some())
+        };
+        self.may_have_definitions |= match update {
+            Update::PolicyObject(PolicyObjectKind::Service, ..)
+            | Update::Role(..)
+            | Update::RestoredEndpoint(_) => true,
+            Update::Attach(attach) => {
+                attach.container.as_ref().is_some_and(|it| it.role.declaration.is_some())
+            }
+            Update::Endpoint(.., published) => published.iter().any(declares),
+            Update::Endpoints(_, all) => all.values().any(declares),
+            _ => false,
+        };
+        self.stale.site |=
+            matches!(update, Update::Node(..) | Update::ServiceRanges(_) | Update::GossipsAt(_));
+        self.stale.definitions |=
+            !matches!(update, Update::PathState(..) | Update::Services(_) | Update::Policy(..));
+    }
+
+    /// Notes the scopes that another part of the World has made dirty.
+    pub(crate) fn note_effects(&mut self, effects: &Effects) {
+        self.stale.site |= effects.dirty.contains(&Scope::Node);
+        self.stale.local_pods |= effects.dirty.iter().any(|scope| matches!(scope, Scope::Endpoint(_)));
+    }
+
+    fn expose(&mut self, name: &ObjectName) -> bool {
+        let (catalog, node) = (self.proxy.catalog(), self.proxy.site().node.as_str());
+        let exposed = catalog.service(name).and_then(|service| {
+            let mut exposed = Exposed::default();
+            if !service.spec.is_externally_local() {
+                exposed.anywhere.extend(service.load_balancer_addresses());
+            } else if catalog
+                .endpoints(name)
+                .any(|it| it.readiness == Readiness::Ready && it.node.as_deref() == Some(node))
+            {
+                exposed.local = service.addresses();
+            }
+            (service.spec.is_load_balancer() || exposed != Exposed::default()).then_some(exposed)
+        });
+        let old = self.exposed.remove(name).unwrap_or_default();
+        let has_changed = old != exposed.clone().unwrap_or_default();
+        self.exposed.extend(exposed.map(|exposed| (name.clone(), exposed)));
+        has_changed
+    }
+}
+
+/// Ends a batch of updates, and returns the scopes that it has made dirty.
+pub(crate) fn finish_batch(world: &mut World) -> BTreeSet<Scope> {
+    let mut dirty = BTreeSet::new();
+    let (is_kubernetes, is_enabled) = (world.workloads.reports_own_pods(), has_services(world));
+    let is_wanted = is_enabled && (is_kubernetes || world.services.may_have_definitions);
+    let is_empty = world.services.proxy.catalog().services().next().is_none()
+        && world.services.derived == Derived::default();
+    let may_be_idle = !is_wanted && is_empty && world.services.table.is_none();
+    let Stale { site, local_pods, definitions } =
+        if may_be_idle { Stale::default() } else { mem::take(&mut world.services.stale) };
+    if site {
+        let (site, shared) = (site::site(world), site::shared(world));
+        let silent: BTreeSet<String> =
+            world.services.silent.iter().map(|peer| world.peers.name_of(peer)).collect();
+        let services = &mut world.services;
+        services.proxy.set_site(site);
+        for node in silent.symmetric_difference(&services.silent_names) {
+            services.proxy.set_silent(node, silent.contains(node));
+        }
+        (services.silent_names, services.shared) = (silent, shared);
+        // The candidates for announcing an address depend on all nodes.
+        dirty.extend(services.exposed.keys().cloned().map(Scope::Service).chain([Scope::Services]));
+    }
+    if definitions && !is_kubernetes {
+        dirty.extend(definitions::refresh(world).then_some(Scope::Services));
+    }
+    let is_ready = is_enabled && world.local.is_ready();
+    let services = &mut world.services;
+    for name in services.proxy.take_changed() {
+        // The node's scope stands for its BGP speaker.
+        dirty.extend(services.expose(&name).then_some(Scope::Node));
+        dirty.insert(Scope::Service(name));
+    }
+    let is_needed =
+        is_ready && if is_kubernetes { services.is_listed } else { services.proxy.has_frontends() };
+    let table = is_needed.then(|| Options {
+        timeouts: services.proxy.timeouts().to_vec(),
+        has_loopback: services.shared.allows_loopback() && services.proxy.node_ports().next().is_some(),
+    });
+    if table.is_some() != services.table.is_some() {
+        dirty.extend(services.scopes());
+    }
+    dirty.extend((local_pods && table.is_some()).then_some(Scope::Services));
+    dirty.extend((mem::replace(&mut services.table, table) != services.table).then_some(Scope::Node));
+    dirty
+}

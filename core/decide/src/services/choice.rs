@@ -1,0 +1,49 @@
+//! Decides the scopes of Services.
+
+use tartan_dataplane::reserved::metric;
+use tartan_dataplane::services::{Addresses, Balancer};
+use tartan_dataplane::{Route, Row};
+use tartan_model::{Cidr, IfName, ObjectName};
+
+use super::site::on_link;
+use crate::{Choice, Condition, Decision, World};
+
+pub(crate) fn decide_shared(world: &World) -> Decision {
+    let services = &world.services;
+    let unserved = |(service, reason): &(String, String)| Condition::ServiceNotServed {
+        service: service.clone(),
+        reason: reason.clone(),
+    };
+    let mut conditions: Vec<Condition> = services.derived.problems.iter().map(unserved).collect();
+    if services.table.is_none() {
+        return Decision { conditions, ..Decision::default() };
+    }
+    conditions.extend(services.shared.older_nodes.clone().map(|nodes| Condition::LackingServices { nodes }));
+    let local_pods = world.workloads.interfaces().flat_map(|endpoint| &endpoint.addresses).copied().collect();
+    let mut rows = Addresses { local_pods, ..services.shared.addresses.clone() }.rows();
+    rows.extend(services.shared.routes.iter().cloned().map(Row::Route));
+    Decision { choice: Some(Choice::Services(rows)), conditions, ..Decision::default() }
+}
+
+pub(crate) fn decide_service(world: &World, name: &ObjectName) -> Decision {
+    let proxy = &world.services.proxy;
+    let Some(service) = proxy.catalog().service(name).filter(|_| world.services.table.is_some()) else {
+        return Decision::default();
+    };
+    let (balancers, conflicts) = proxy.balancers(name);
+    let mut rows: Vec<Row> = balancers.iter().flat_map(Balancer::rows).collect();
+    // The kernel answers ARP for a proxy entry only if the address is routed to another link (net/ipv4/arp.c, `arp_process`).
+    for address in
+        service.load_balancer_addresses().filter(|it| it.is_ipv4() && world.local.no_uplink().is_none())
+    {
+        let route = |own: tartan_model::InterfaceAddress| {
+            Route::onto(Cidr::host(address), &IfName::LOOPBACK, Some(own.address()))
+        };
+        rows.extend(
+            on_link(world, address).map(|own| Row::Route(Route { metric: metric::SERVICES, ..route(own) })),
+        );
+    }
+    let unserved = |reason| Condition::ServiceNotServed { service: name.to_string(), reason };
+    let conditions = conflicts.iter().map(ToString::to_string).map(unserved).collect();
+    Decision { choice: Some(Choice::Services(rows)), conditions, ..Decision::default() }
+}

@@ -1,0 +1,234 @@
+//! Derives Services and their endpoints outside Kubernetes, from stored objects and from the labels of containers. Every node
+//! computes the same result from the same data.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use tartan_model::{Cidr, NetworkName, Node, ObjectName, SERVICE_PORTS_LABEL, ServiceDeclaration};
+use tartan_objects::calico::{IpPool, IpReservation, ReservedRange};
+use tartan_objects::network::Network;
+use tartan_objects::object::PolicyObject;
+use tartan_objects::service as stored;
+use tartan_services::assignment::{Space, assign};
+use tartan_services::load_balancer::{Settings, plan};
+use tartan_services::{Ingress, Service, labels};
+
+use super::members::{self, Member};
+use super::site::{families, service_ranges};
+use crate::World;
+
+/// The last millisecond that RFC 3339 can express.
+const LATEST_MS: u64 = 253_402_300_799_999;
+
+/// What the last derivation found, apart from the Services themselves.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Derived {
+    /// Pairs the name of a Service with the reason why it is not served, or only in part.
+    pub(crate) problems: Vec<(String, String)>,
+    /// The network of each Service that has endpoints.
+    pub(crate) networks: BTreeMap<ObjectName, NetworkName>,
+    /// The [`ServiceDeclaration::since_ms`] of each Service that labels declare.
+    pub(crate) declared_since: BTreeMap<ObjectName, u64>,
+}
+
+pub(crate) fn time_of(millis: u64) -> String {
+    humantime::format_rfc3339_millis(SystemTime::UNIX_EPOCH + Duration::from_millis(millis.min(LATEST_MS)))
+        .to_string()
+}
+
+fn stored_services(world: &World) -> impl Iterator<Item = &stored::Service> {
+    world.policy.rulebook().objects().filter_map(|object| match object.as_ref() {
+        PolicyObject::Service(service) => Some(service),
+        _ => None,
+    })
+}
+
+/// Updates the catalog. Returns true if [`Derived`] has changed.
+pub(super) fn refresh(world: &mut World) -> bool {
+    let is_enabled = super::has_services(world);
+    let members = if is_enabled { members::all(world) } else { Vec::new() };
+    let (services, mut derived) = if is_enabled { define(world, &members, &[]) } else { Default::default() };
+    let mut by_label: BTreeMap<(&str, &str), Vec<&Member<'_>>> = BTreeMap::new();
+    let keys: BTreeSet<&str> =
+        services.iter().filter_map(|it| it.spec.selector.keys().next()).map(String::as_str).collect();
+    for (member, key) in members.iter().flat_map(|member| keys.iter().map(move |key| (member, *key))) {
+        if let Some(value) = member.own_label(key) {
+            by_label.entry((key, value)).or_default().push(member);
+        }
+    }
+    let mut slices = Vec::new();
+    for service in &services {
+        let first = service.spec.selector.iter().next();
+        let candidates = first.and_then(|(key, value)| by_label.get(&(key.as_str(), value.as_str())));
+        slices.push(members::slice(
+            service,
+            &select(service, candidates.map_or(&[], Vec::as_slice), &mut derived),
+        ));
+    }
+    let is_declared = |role: &tartan_model::ServiceRole| role.declaration.is_some();
+    let has_definitions = stored_services(world).next().is_some() || world.workloads.roles().any(is_declared);
+    let state = &mut world.services;
+    let names: BTreeSet<&ObjectName> = services.iter().map(|service| &service.name).collect();
+    let gone: Vec<ObjectName> =
+        state.proxy.catalog().services().map(|it| it.name.clone()).filter(|it| !names.contains(it)).collect();
+    let present = services
+        .into_iter()
+        .zip(slices)
+        .map(|(service, slice)| (service.name.clone(), Some((service, slice))));
+    for (name, both) in gone.into_iter().map(|name| (name, None)).chain(present) {
+        let (service, slice) = both.unzip();
+        state.proxy.set_service(&name, service.map(Arc::new));
+        state.proxy.set_slice(&name.to_string(), slice.map(Arc::new));
+    }
+    state.may_have_definitions = has_definitions;
+    std::mem::replace(&mut state.derived, derived) != state.derived
+}
+
+/// Returns the members of a Service among the candidates, which are ordered by age.
+fn select<'a>(
+    service: &Service,
+    candidates: &[&'a Member<'a>],
+    derived: &mut Derived,
+) -> Vec<&'a Member<'a>> {
+    let is_selected = |member: &&Member<'_>| {
+        member.pod.namespace.as_str() == service.namespace()
+            && service.spec.selector.iter().all(|(key, value)| member.own_label(key) == Some(value))
+    };
+    let mut selected: Vec<&Member<'_>> = candidates.iter().copied().filter(is_selected).collect();
+    let Some(oldest) = selected.first().copied() else { return selected };
+    let mut report = |reason: String| derived.problems.push((service.name.to_string(), reason));
+    if derived.declared_since.contains_key(&service.name) {
+        let ports = |member: &Member<'_>| {
+            let declared = labels::service(service.name.clone(), String::new(), &declaration(member)?.ports);
+            declared.ok().map(|it| (it.spec.ports, it.annotations))
+        };
+        let wanted = selected.iter().find_map(|member| Some((member.pod, ports(member)?)));
+        for other in selected
+            .extract_if(.., |member| ports(member).as_ref() != wanted.as_ref().map(|(_, ports)| ports))
+        {
+            let first = wanted.as_ref().map_or(oldest.pod, |(pod, _)| *pod);
+            report(format!(
+                "{} gets no connections, because its label {SERVICE_PORTS_LABEL} differs from that of {first}",
+                other.pod
+            ));
+        }
+    }
+    // Nothing is forwarded between networks, so all endpoints must be in one.
+    let elsewhere: Vec<&Member<'_>> =
+        selected.extract_if(.., |member| member.network != oldest.network).collect();
+    if let Some(other) = elsewhere.iter().find(|other| selected.iter().all(|member| member.pod != other.pod))
+    {
+        report(format!(
+            "{} gets no connections, because it is not in the network {} like {}",
+            other.pod, oldest.network, oldest.pod
+        ));
+    }
+    derived.networks.insert(service.name.clone(), oldest.network.clone());
+    selected
+}
+
+fn declaration<'a>(member: &Member<'a>) -> Option<&'a ServiceDeclaration> {
+    member.role?.declaration.as_ref()
+}
+
+/// Returns the Services as they would be after these objects are stored, and their problems.
+pub(crate) fn preview(world: &World, proposed: &[stored::Service]) -> (Vec<Service>, Derived) {
+    define(world, &members::all(world), proposed)
+}
+
+/// Returns all Services, with their addresses and ports.
+fn define(world: &World, members: &[Member<'_>], proposed: &[stored::Service]) -> (Vec<Service>, Derived) {
+    let (mut all, mut derived) = (BTreeMap::new(), Derived::default());
+    // An object that was stored before Services were enabled keeps its meaning if only a further network enables them.
+    let takes_older =
+        world.networks.iter().all(|network| network.services || network.name.as_str() != "default");
+    let objects: BTreeMap<ObjectName, &stored::Service> = stored_services(world)
+        .chain(proposed)
+        .map(|object| (object.metadata.object_name(), object))
+        .collect();
+    for (name, object) in &objects {
+        if object.spec.selector.is_empty() || !takes_older && object.metadata.annotations.created.is_none() {
+            continue;
+        }
+        match object.spec.problem() {
+            Some(problem) => derived.problems.push((name.to_string(), problem)),
+            None => drop(all.insert(name.clone(), Service::from(*object))),
+        }
+    }
+    for (member, declared) in members.iter().filter_map(|member| Some((member, declaration(member)?))) {
+        let name = labels::name(&member.pod.namespace, declared);
+        if let Some(since_ms) = name.as_ref().ok().and_then(|name| derived.declared_since.get_mut(name)) {
+            *since_ms = declared.since_ms.min(*since_ms);
+        } else if !name.as_ref().is_ok_and(|name| objects.contains_key(name)) {
+            match name.and_then(|name| labels::service(name, String::new(), &declared.ports)) {
+                Ok(service) => {
+                    derived.declared_since.insert(service.name.clone(), declared.since_ms);
+                    all.insert(service.name.clone(), service);
+                }
+                Err(error) => {
+                    derived.problems.push((format!("of container {}", member.pod), error.to_string()))
+                }
+            }
+        }
+    }
+    for (name, since_ms) in &derived.declared_since {
+        all.entry(name.clone()).and_modify(|service| service.created = time_of(*since_ms));
+    }
+    let mut all: Vec<Service> = all.into_values().collect();
+    let nodes: Vec<Node> =
+        if all.is_empty() { Vec::new() } else { world.peers.with_local(&world.local).collect() };
+    let of_nodes = || nodes.iter().flat_map(Node::all_addresses);
+    let occupied =
+        world.networks.iter().flat_map(Network::ranges).chain(of_nodes().map(Cidr::host)).collect();
+    let problems =
+        assign(&Space { ranges: service_ranges(world), occupied, families: families(world) }, &mut all);
+    derived
+        .problems
+        .extend(problems.into_iter().map(|(name, problem)| (name.to_string(), problem.to_string())));
+    add_load_balancers(world, of_nodes(), &mut all, &mut derived);
+    (all, derived)
+}
+
+fn add_load_balancers(
+    world: &World,
+    nodes: impl Iterator<Item = std::net::IpAddr>,
+    all: &mut [Service],
+    derived: &mut Derived,
+) {
+    let reserved =
+        |it: &IpReservation| it.spec.reserved_cidrs.iter().map(|ReservedRange(range)| *range).collect();
+    let mut settings = Settings {
+        pools: world
+            .objects
+            .all::<IpPool>()
+            .map(|it| (it.metadata.name.to_string(), it.spec.clone()))
+            .collect(),
+        reserved: world
+            .objects
+            .all::<IpReservation>()
+            .map(|it| (it.metadata.name.to_string(), reserved(it)))
+            .collect(),
+        networks: world.networks.iter().map(|it| (it.name.to_string(), it.ranges().collect())).collect(),
+        ..Settings::default()
+    };
+    settings.node_addresses = nodes.filter(|address| settings.contains(*address)).collect();
+    let text = |labels: &tartan_objects::label::Labels| {
+        labels.iter().map(|(key, it)| (key.as_str().into(), it.as_str().into())).collect()
+    };
+    let namespaces =
+        world.workloads.namespaces().map(|(name, labels)| (name.to_string(), text(labels))).collect();
+    let mut assigned = BTreeMap::new();
+    for assignment in plan(&settings, all, &namespaces) {
+        let name = &assignment.service.name;
+        derived
+            .problems
+            .extend(assignment.problems.iter().map(|problem| (name.to_string(), problem.to_string())));
+        assigned.insert(name.clone(), assignment.addresses);
+    }
+    for service in all {
+        let addresses = assigned.remove(&service.name).unwrap_or_default().into_values();
+        service.ingress =
+            addresses.map(|address| Ingress { address: Some(address), is_proxy: false }).collect();
+    }
+}

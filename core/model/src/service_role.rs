@@ -1,0 +1,74 @@
+//! How a Docker or podman container takes part in Services.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// The label with the name of a container's Service.
+pub const SERVICE_LABEL: &str = "tartan.dev/service";
+/// The label with the ports of that Service.
+pub const SERVICE_PORTS_LABEL: &str = "tartan.dev/ports";
+/// Maximum length of these labels' values. A longer value is reported as invalid.
+const MAX_LABEL_BYTES: usize = 2048;
+/// Compose writes these labels into the images that it builds, and then also sets them on containers.
+const COMPOSE_PREFIX: &str = "com.docker.compose.";
+
+/// What Services need to know about a container, beyond its labels and its health.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ServiceRole {
+    pub state: ServiceState,
+    /// The keys of the labels that come from the container's image. No Service selects by them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub inherited: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub declaration: Option<ServiceDeclaration>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ServiceState {
+    Running,
+    /// The container is paused, or has received its stop signal.
+    Stopping,
+    /// The container has not started, or it is not known yet which of its labels are inherited.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+/// The labels by which a container declares a Service. The values are not validated.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ServiceDeclaration {
+    pub name: String,
+    pub ports: String,
+    /// When the Service's first container was added, in milliseconds since the Unix epoch. Later ones copy it.
+    pub since_ms: u64,
+}
+
+impl ServiceRole {
+    /// Returns the role of a running container, from its labels and those of its image.
+    pub fn new(labels: &BTreeMap<String, String>, of_image: &BTreeMap<String, String>) -> ServiceRole {
+        let is_inherited =
+            |key: &str| !key.starts_with(COMPOSE_PREFIX) && of_image.get(key) == labels.get(key);
+        let own = |key: &str| {
+            let value = labels.get(key).filter(|_| !is_inherited(key))?;
+            Some(if value.len() > MAX_LABEL_BYTES { "(too long)".into() } else { value.clone() })
+        };
+        let declare = |name| ServiceDeclaration {
+            name,
+            ports: own(SERVICE_PORTS_LABEL).unwrap_or_default(),
+            since_ms: 0,
+        };
+        ServiceRole {
+            state: ServiceState::Running,
+            inherited: labels.keys().filter(|key| is_inherited(key)).cloned().collect(),
+            declaration: own(SERVICE_LABEL).map(declare),
+        }
+    }
+
+    pub fn is_unknown(&self) -> bool {
+        self.state == ServiceState::Unknown
+    }
+}

@@ -1,0 +1,21 @@
+//! Services and their endpoints, in Kubernetes and outside it. This crate does no I/O.
+//!
+//! A [`Catalog`] holds [`Service`]s and their [`EndpointSlice`]s. A [`Proxy`] derives from it how one node treats each
+//! frontend. [`assignment`] and [`load_balancer`] choose addresses and ports, and [`election`] chooses the node that
+//! answers ARP and NDP for an address.
+
+pub mod assignment;
+mod catalog;
+pub mod election;
+pub mod labels;
+pub mod load_balancer;
+mod proxy;
+mod selection;
+mod service;
+mod slice;
+
+pub use catalog::Catalog;
+pub use proxy::{Conflict, Proxy, Site};
+pub use selection::{Target, targets, why_unserved};
+pub use service::{Exposure, Ingress, Service};
+pub use slice::{Endpoint, EndpointGroup, EndpointPort, EndpointSlice, Readiness};

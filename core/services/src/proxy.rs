@@ -1,0 +1,369 @@
+//! Derives how one node treats the frontends of each Service, and tracks which Services a change affects.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::sync::Arc;
+
+use tartan_dataplane::services::{Affinity, Balancer, Frontend, Host, MAX_ENDPOINTS, stable_hash};
+use tartan_model::{Cidr, ObjectName, Protocol};
+use tartan_objects::service::ServicePort;
+use thiserror::Error;
+
+use crate::selection::{nearest, usable};
+use crate::{Catalog, EndpointSlice, Exposure, Readiness, Service, Target, targets};
+
+/// Maximum number of distinct affinity timeouts. Each needs rules of its own.
+const MAX_TIMEOUTS: usize = 32;
+
+/// The properties of a node that affect all Services.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Site {
+    pub node: String,
+    pub zone: Option<String>,
+    /// The ports of agents and tunnels, which no Service may take from a node.
+    pub own_ports: BTreeSet<(Protocol, u16)>,
+    /// The node ports that other programs of this node use.
+    pub busy_ports: BTreeSet<(Protocol, u16)>,
+    /// The ranges that `externalIPs` must be in. `None` allows any address.
+    pub external_ip_ranges: Option<Vec<Cidr>>,
+    /// The pools from which Tartan assigns LoadBalancer addresses.
+    pub pools: Vec<Cidr>,
+}
+
+/// The reason why a frontend is not served, or only in part.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum Conflict {
+    #[error("{0} belongs to Service {1}; choose another address or port")]
+    Taken(Frontend, ObjectName),
+    #[error(
+        "another program or container of this node uses port {1}/{0}, so only other nodes serve this node port"
+    )]
+    PortInUse(Protocol, u16),
+    #[error(
+        "port {1}/{0} is one of Tartan's own, so it is not served on the addresses of nodes; choose another port"
+    )]
+    OwnPort(Protocol, u16),
+    #[error("{0} is not served, because the address is outside the agent's external_ip_ranges")]
+    Forbidden(Frontend),
+    #[error("only the first {MAX_ENDPOINTS} endpoints of {0} get connections")]
+    TooManyEndpoints(Frontend),
+}
+
+/// One node's view of all Services. The result does not depend on the order of changes.
+#[derive(Debug, Clone, Default)]
+pub struct Proxy {
+    catalog: Catalog,
+    site: Site,
+    /// The nodes that do not answer probes.
+    silent: BTreeSet<String>,
+    /// Pairs each frontend with the Services that have it.
+    claims: BTreeSet<(Frontend, Option<ObjectName>)>,
+    /// The affinity timeouts of the Services that have one.
+    sticky: BTreeMap<ObjectName, u32>,
+    /// The affinity ID of each port of those Services. It is even, and the next number is the ID for local endpoints.
+    affinity_ids: BTreeMap<(ObjectName, Protocol, u16), u32>,
+    timeouts: Vec<u32>,
+    are_affinities_stale: bool,
+    changed: BTreeSet<ObjectName>,
+}
+
+impl Proxy {
+    pub fn catalog(&self) -> &Catalog {
+        &self.catalog
+    }
+
+    pub fn site(&self) -> &Site {
+        &self.site
+    }
+
+    pub fn is_silent(&self, node: &str) -> bool {
+        self.silent.contains(node)
+    }
+
+    /// Returns the affinity timeouts in use, in seconds.
+    pub fn timeouts(&self) -> &[u32] {
+        &self.timeouts
+    }
+
+    /// Returns the Services with session affinity.
+    pub fn sticky(&self) -> impl Iterator<Item = &ObjectName> {
+        self.sticky.keys()
+    }
+
+    pub fn has_frontends(&self) -> bool {
+        !self.claims.is_empty()
+    }
+
+    /// Returns the node ports of all Services. A port can occur more than once.
+    pub fn node_ports(&self) -> impl Iterator<Item = Frontend> {
+        let first =
+            Frontend { host: Host::Node(tartan_model::Family::Ipv4), protocol: Protocol::Tcp, port: 0 };
+        self.claims.range((first, None)..).map(|(frontend, _)| *frontend)
+    }
+
+    pub fn set_service(&mut self, name: &ObjectName, service: Option<Arc<Service>>) {
+        let old = self.catalog.set_service(name, service.clone());
+        if old == service {
+            return;
+        }
+        let frontends = |service: Option<&Service>| {
+            Vec::from_iter(service.iter().flat_map(|it| it.frontends().into_keys()))
+        };
+        let (before, after) = (frontends(old.as_deref()), frontends(service.as_deref()));
+        for frontend in &before {
+            self.claims.remove(&(*frontend, Some(name.clone())));
+        }
+        self.claims.extend(after.iter().map(|frontend| (*frontend, Some(name.clone()))));
+        let rivals: Vec<ObjectName> =
+            before.iter().chain(&after).flat_map(|it| self.claimants(*it)).cloned().collect();
+        self.changed.extend(rivals.into_iter().chain([name.clone()]));
+        let timeout = service.and_then(|service| service.spec.affinity_seconds());
+        self.are_affinities_stale |= self.sticky.remove(name).or(timeout).is_some();
+        self.sticky.extend(timeout.map(|seconds| (name.clone(), seconds)));
+    }
+
+    pub fn set_slice(&mut self, name: &str, slice: Option<Arc<EndpointSlice>>) {
+        self.changed.extend(self.catalog.set_slice(name, slice));
+    }
+
+    pub fn set_site(&mut self, site: Site) {
+        if mem::replace(&mut self.site, site) != self.site {
+            self.changed.extend(self.catalog.services().map(|service| service.name.clone()));
+        }
+    }
+
+    /// Records whether a node has stopped answering probes. Returns true if that is a change.
+    pub fn set_silent(&mut self, node: &str, is_silent: bool) -> bool {
+        let is_change = if is_silent { self.silent.insert(node.into()) } else { self.silent.remove(node) };
+        let names = self.catalog.services().map(|service| &service.name).take_while(|_| is_change);
+        let is_there =
+            |name: &&ObjectName| self.catalog.endpoints(name).any(|it| it.node.as_deref() == Some(node));
+        self.changed.extend(names.filter(is_there).cloned());
+        is_change
+    }
+
+    /// Ends a batch of changes. Returns the Services whose [`Proxy::balancers`] may have changed.
+    pub fn take_changed(&mut self) -> BTreeSet<ObjectName> {
+        if mem::take(&mut self.are_affinities_stale) {
+            self.number_affinities();
+        }
+        mem::take(&mut self.changed)
+    }
+
+    /// Derives IDs from names, so that the clients that the kernel remembers stay valid when the agent restarts.
+    fn number_affinities(&mut self) {
+        let (mut ids, mut used) = (BTreeMap::new(), BTreeSet::from([0]));
+        for service in self.sticky.keys().filter_map(|name| self.catalog.service(name)) {
+            for port in &service.spec.ports {
+                let (name, protocol) = (service.name.to_string(), Protocol::from(port.protocol));
+                let mut id = stable_hash(&[name.as_bytes(), &[protocol.number()], &port.port.to_be_bytes()])
+                    as u32
+                    & !1;
+                while !used.insert(id) {
+                    id = id.wrapping_add(2);
+                }
+                ids.insert((service.name.clone(), protocol, port.port), id);
+            }
+        }
+        let mut timeouts = Vec::from_iter(self.sticky.values().copied().collect::<BTreeSet<u32>>());
+        // Keep the longest, so that a timeout is only ever rounded up.
+        timeouts.drain(..timeouts.len().saturating_sub(MAX_TIMEOUTS));
+        let is_changed = |(key, id): &(&(ObjectName, Protocol, u16), &u32)| {
+            timeouts != self.timeouts || self.affinity_ids.get(*key) != Some(*id)
+        };
+        self.changed.extend(ids.iter().filter(is_changed).map(|((name, ..), _)| name.clone()));
+        (self.affinity_ids, self.timeouts) = (ids, timeouts);
+    }
+
+    fn claimants(&self, frontend: Frontend) -> impl Iterator<Item = &ObjectName> {
+        let claims = self.claims.range((frontend, None)..).take_while(move |(other, _)| *other == frontend);
+        claims.filter_map(|(_, name)| name.as_ref())
+    }
+
+    /// Returns the Service that gets a frontend: the one that has it as its cluster IP, or else the oldest.
+    pub fn owner(&self, frontend: Frontend) -> Option<&Service> {
+        let mut services = self.claimants(frontend).filter_map(|name| self.catalog.service(name));
+        let first = services.next()?;
+        let exposure = |service: &Service| service.frontends().get(&frontend).map(|(exposure, _)| *exposure);
+        let is_before = |one: &Service, other: &Service| {
+            (exposure(one), &one.created) < (exposure(other), &other.created)
+        };
+        Some(services.fold(first, |best, next| if is_before(next, best) { next } else { best }))
+    }
+
+    /// Returns how this node treats each frontend of a Service, and the reasons why some are missing.
+    pub fn balancers(&self, name: &ObjectName) -> (Vec<Balancer>, Vec<Conflict>) {
+        let (mut balancers, mut conflicts) = (Vec::new(), Vec::new());
+        let Some(service) = self.catalog.service(name) else { return (balancers, conflicts) };
+        for (frontend, (exposure, port)) in service.frontends() {
+            let conflict = self.conflict(service, frontend, exposure).or_else(|| {
+                let balancer = self.balancer(service, frontend, (exposure, port), &self.site);
+                let is_cut = balancer.endpoints.len() > MAX_ENDPOINTS;
+                balancers.push(balancer);
+                is_cut.then_some(Conflict::TooManyEndpoints(frontend))
+            });
+            conflicts.extend(conflict.filter(|conflict| !conflicts.contains(conflict)));
+        }
+        (balancers, conflicts)
+    }
+
+    /// Returns how this node treats a frontend, or `None` if it does not serve it.
+    pub fn balancer_at(&self, frontend: Frontend) -> Option<Balancer> {
+        self.balancer_on(frontend, &self.site)
+    }
+
+    /// Like [`Proxy::balancer_at`], for a node with the name and the zone in `site`.
+    pub fn balancer_on(&self, frontend: Frontend, site: &Site) -> Option<Balancer> {
+        let service = self.owner(frontend)?;
+        let (exposure, port) = service.frontends().remove(&frontend)?;
+        self.conflict(service, frontend, exposure)
+            .is_none()
+            .then(|| self.balancer(service, frontend, (exposure, port), site))
+    }
+
+    fn conflict(&self, service: &Service, frontend: Frontend, exposure: Exposure) -> Option<Conflict> {
+        let (Frontend { host, protocol, port }, site) = (frontend, &self.site);
+        let is_allowed =
+            |ranges: &[Cidr]| host.address().is_some_and(|it| ranges.iter().any(|range| range.contains(it)));
+        if let Some(owner) = self.owner(frontend).filter(|owner| owner.name != service.name) {
+            Some(Conflict::Taken(frontend, owner.name.clone()))
+        } else if site.own_ports.contains(&(protocol, port)) && !self.owns_address(frontend, exposure) {
+            Some(Conflict::OwnPort(protocol, port))
+        } else if exposure == Exposure::NodePort && site.busy_ports.contains(&(protocol, port)) {
+            Some(Conflict::PortInUse(protocol, port))
+        } else if exposure == Exposure::ExternalIp
+            && !site.external_ip_ranges.as_deref().is_none_or(is_allowed)
+        {
+            Some(Conflict::Forbidden(frontend))
+        } else {
+            None
+        }
+    }
+
+    fn owns_address(&self, frontend: Frontend, exposure: Exposure) -> bool {
+        let is_in_pool = |address| self.site.pools.iter().any(|pool| pool.contains(address));
+        exposure == Exposure::ClusterIp
+            || exposure == Exposure::LoadBalancer && frontend.host.address().is_some_and(is_in_pool)
+    }
+
+    fn balancer(
+        &self,
+        service: &Service,
+        frontend: Frontend,
+        (exposure, port): (Exposure, &ServicePort),
+        site: &Site,
+    ) -> Balancer {
+        let (spec, family) = (&service.spec, frontend.host.family());
+        let mut all = targets(&self.catalog, service, port, family);
+        let is_alive =
+            |target: &Target<'_>| target.endpoint.node.as_deref().is_none_or(|node| !self.is_silent(node));
+        // Probes can be wrong, so a Service never loses its last endpoints to them.
+        if !self.silent.is_empty() && !usable(all.iter().copied().filter(is_alive)).is_empty() {
+            all.retain(is_alive);
+        }
+        let addresses = |targets: Vec<Target<'_>>| targets.iter().map(|target| target.address).collect();
+        let is_local = |target: &Target<'_>| target.endpoint.node.as_deref() == Some(&site.node);
+        let local = || addresses(usable(all.iter().copied().filter(is_local)));
+        let anywhere = usable(all.iter().copied());
+        let is_external = exposure != Exposure::ClusterIp;
+        let is_node_local = !is_external && spec.is_internally_local();
+        let affinity =
+            self.affinity_ids.get(&(service.name.clone(), frontend.protocol, port.port)).and_then(|id| {
+                let wanted = spec.affinity_seconds()?;
+                let seconds = *self.timeouts.iter().find(|seconds| **seconds >= wanted)?;
+                Some(Affinity { id: id + u32::from(is_node_local), outside_id: id + 1, seconds })
+            });
+        let sources = spec
+            .source_ranges()
+            .filter(|range| exposure == Exposure::LoadBalancer && range.family() == family);
+        let serving = all.iter().filter(|target| target.endpoint.readiness != Readiness::NotReady);
+        Balancer {
+            frontend,
+            is_refused: anywhere.is_empty(),
+            endpoints: match is_node_local {
+                true => local(),
+                false => addresses(nearest(anywhere, &site.node, site.zone.as_deref())),
+            },
+            for_outside: (is_external && spec.is_externally_local()).then(local),
+            serving: serving.map(|target| target.address).collect(),
+            masquerades_pods: is_external && !spec.is_externally_local(),
+            owns_address: self.owns_address(frontend, exposure),
+            sources: Cidr::aggregate(sources),
+            affinity,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn add(proxy: &mut Proxy, name: &str, created: &str, mut spec: Value, endpoints: &Value) {
+        spec["ports"] = json!([{"port": 80}]);
+        let labels = json!({"kubernetes.io/service-name": name});
+        let metadata =
+            json!({"name": name, "namespace": "shop", "creationTimestamp": created, "labels": labels});
+        let service: Service = serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap();
+        let slice = json!({"metadata": metadata, "ports": [{"port": 8080}], "endpoints": endpoints});
+        proxy.set_service(&service.name.clone(), Some(Arc::new(service)));
+        proxy.set_slice(name, Some(Arc::new(serde_json::from_value(slice).unwrap())));
+    }
+
+    fn of(proxy: &Proxy, name: &str) -> (Vec<Balancer>, Vec<Conflict>) {
+        proxy.balancers(&format!("shop/{name}").parse().unwrap())
+    }
+
+    #[test]
+    fn silent_nodes_lose_their_endpoints_but_never_the_last_ones() {
+        let mut proxy = Proxy::default();
+        let endpoints = json!([{"addresses": ["10.1.0.1"], "nodeName": "n1"}, {"addresses": ["10.2.0.1"], "nodeName": "n2"}]);
+        add(&mut proxy, "web", "1", json!({"clusterIP": "10.96.0.1"}), &endpoints);
+        proxy.take_changed();
+        for (node, is_silent, count) in [("n1", true, 1), ("n2", true, 2), ("n1", false, 1)] {
+            proxy.set_silent(node, is_silent);
+            assert_eq!((proxy.take_changed().len(), of(&proxy, "web").0[0].endpoints.len()), (1, count));
+        }
+        proxy.set_silent("n3", true);
+        assert!(proxy.take_changed().is_empty());
+    }
+
+    #[test]
+    fn an_external_ip_takes_neither_a_cluster_ip_nor_the_address_of_an_older_service() {
+        let (mut proxy, none) = (Proxy::default(), json!([]));
+        add(
+            &mut proxy,
+            "thief",
+            "2",
+            json!({"clusterIP": "10.96.0.2", "externalIPs": ["10.96.0.1", "192.0.2.1"]}),
+            &none,
+        );
+        add(&mut proxy, "web", "3", json!({"clusterIP": "10.96.0.1"}), &none);
+        add(&mut proxy, "old", "1", json!({"clusterIP": "10.96.0.3", "externalIPs": ["192.0.2.1"]}), &none);
+        let counts = |proxy: &Proxy, name| (of(proxy, name).0.len(), of(proxy, name).1.len());
+        assert_eq!(["thief", "web", "old"].map(|name| counts(&proxy, name)), [(1, 2), (1, 0), (2, 0)]);
+        proxy.take_changed();
+        proxy.set_service(&"shop/old".parse().unwrap(), None);
+        assert_eq!((proxy.take_changed().len(), counts(&proxy, "thief")), (2, (2, 1)));
+        proxy.set_site(Site { external_ip_ranges: Some(Vec::new()), ..Site::default() });
+        assert_eq!(counts(&proxy, "thief"), (1, 2));
+        proxy.set_site(Site { own_ports: [(Protocol::Tcp, 80)].into(), ..Site::default() });
+        assert!(of(&proxy, "thief").1.contains(&Conflict::OwnPort(Protocol::Tcp, 80)));
+    }
+
+    #[test]
+    fn timeouts_beyond_the_limit_are_rounded_up() {
+        let mut proxy = Proxy::default();
+        for seconds in 1..=40 {
+            let config = json!({"clientIP": {"timeoutSeconds": seconds}});
+            let spec = json!({"clusterIP": format!("10.96.0.{seconds}"), "sessionAffinity": "ClientIP", "sessionAffinityConfig": config});
+            add(&mut proxy, &format!("s{seconds}"), "1", spec, &json!([]));
+        }
+        proxy.take_changed();
+        assert_eq!(
+            ["s1", "s9", "s40"].map(|name| of(&proxy, name).0[0].affinity.unwrap().seconds),
+            [9, 9, 40]
+        );
+    }
+}

@@ -16,7 +16,7 @@ const OPTIMIZED: &[&str] = &["--release", "--package=tartan-scenarios"];
 /// Reuses the test programs of `cargo xtask test`.
 const UNOPTIMIZED: &[&str] = &["--workspace"];
 /// The test programs, in the order of their tables.
-const TESTS: [(&str, &[&str]); 8] = [
+const TESTS: [(&str, &[&str]); 9] = [
     ("traffic", OPTIMIZED),
     ("flows", OPTIMIZED),
     ("bench", OPTIMIZED),
@@ -25,6 +25,7 @@ const TESTS: [(&str, &[&str]); 8] = [
     ("drills", UNOPTIMIZED),
     ("scale", UNOPTIMIZED),
     ("starts", UNOPTIMIZED),
+    ("many_services", UNOPTIMIZED),
 ];
 /// Tests that compare two builds, which bench/BUILD.md describes, and tests that belong to `cargo xtask soak`.
 const SKIPPED: [&str; 5] =

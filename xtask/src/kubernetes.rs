@@ -28,7 +28,7 @@ pub(crate) const BUILD: [&str; 5] = ["build", "--workspace", "--bins", "--test",
 /// Names the cluster that tests share.
 pub(crate) const SHARED: &str = "TARTAN_KUBERNETES";
 /// The test programs whose tests share it.
-const SHARING: [&str; 3] = ["cluster", "policy", "uninstall"];
+const SHARING: [&str; 4] = ["cluster", "kube_proxy", "policy", "uninstall"];
 
 #[derive(Subcommand)]
 #[command(after_help = EXAMPLES)]

@@ -135,7 +135,7 @@ HTTP requests that a pod's proxy denied have their own table on the server's nod
         #[arg(short, long)]
         namespace: Option<Name>,
     },
-    /// Remove the rules that kube-proxy has left on the nodes, after Tartan has taken over Services
+    /// Remove the rules that a stopped kube-proxy has left
     #[command(after_help = "Example:\n  kubectl tartan remove-kube-proxy-rules")]
     RemoveKubeProxyRules,
     /// Show BGP sessions and routes, or print a router's configuration

@@ -4,10 +4,25 @@ use clap::{Command, CommandFactory};
 
 use crate::args::Cli;
 
+/// The width of the column of commands. A longer name gets a line of its own.
+const NAME_WIDTH: usize = 12;
 const GROUPS: [(&str, &[&str]); 5] = [
-    ("Set up", &["init", "join", "network", "manifest", "import", "migrate", "lab", "uninstall"]),
+    (
+        "Set up",
+        &[
+            "init",
+            "join",
+            "network",
+            "manifest",
+            "import",
+            "migrate",
+            "remove-kube-proxy-rules",
+            "lab",
+            "uninstall",
+        ],
+    ),
     ("Troubleshoot", &["status", "check", "explain", "denied", "flows", "ui", "bundle"]),
-    ("Inspect", &["nodes", "peers", "pods", "endpoints", "ipam", "routes", "macs", "bgp"]),
+    ("Inspect", &["nodes", "peers", "pods", "services", "endpoints", "ipam", "routes", "macs", "bgp"]),
     ("Configure", &["get", "plan", "apply", "delete", "policy", "node", "mesh", "encryption"]),
     ("Other", &["completion", "version"]),
 ];
@@ -20,7 +35,9 @@ pub(crate) fn command() -> Command {
         groups += &format!("{title}:\n");
         for verb in names.iter().filter_map(|name| command.find_subcommand(name)) {
             let about = verb.get_about().map(ToString::to_string).unwrap_or_default();
-            groups += &format!("  {:<12}{about}\n", verb.get_name());
+            let name = verb.get_name();
+            let gap = if name.len() < NAME_WIDTH { "" } else { "\n              " };
+            groups += &format!("  {name:<NAME_WIDTH$}{gap}{about}\n");
         }
         groups += "\n";
     }

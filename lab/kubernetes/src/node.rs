@@ -200,6 +200,14 @@ conf_dir = "{config}"
         Ok(())
     }
 
+    /// Returns the processes of a program on this node.
+    ///
+    /// # Errors
+    /// Fails if the node has no network namespace.
+    pub fn processes(&self, program: &str) -> Result<Vec<Pid>> {
+        self.daemon(program).processes()
+    }
+
     /// Its container runtime.
     ///
     /// # Errors

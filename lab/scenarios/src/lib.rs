@@ -10,6 +10,7 @@
 mod agents;
 pub mod before;
 pub mod births;
+pub mod calls;
 mod capture;
 mod cluster;
 mod crowd;

@@ -1,4 +1,4 @@
-//! Two machines with Docker or podman, made of namespaces on Debian's files: the package is installed, and they share a wire and
+//! Machines with Docker or podman, made of namespaces on Debian's files: the package is installed, and they share a wire and
 //! a store.
 
 mod resolver;
@@ -60,10 +60,11 @@ pub enum Engine {
     Podman,
 }
 
-/// The machines `n1` and `n2`, each with the network `tartan`.
-pub struct Site {
+/// Two or three machines, `n1` and so on, each with the network `tartan`.
+pub struct Site<const N: usize = 2> {
     /// The machines.
-    pub hosts: [Host; 2],
+    pub hosts: [Host; N],
+    _switch: Option<Machine>,
     _folder: TempDir,
     _lock: Lock,
 }
@@ -105,30 +106,34 @@ impl Site {
         }
         Some(site)
     }
+}
 
+impl<const N: usize> Site<N> {
     /// Sets up the machines as a mesh with the preset `weave` and both address families. Their resolver runs on `n2`, and knows the
     /// name `outside.example`.
     #[track_caller]
-    pub fn set_up_mesh(release: Release, engine: Engine) -> Option<Site> {
+    pub fn set_up_mesh(release: Release, engine: Engine) -> Option<Site<N>> {
         let site = Site::install(release, engine)?;
-        let [n1, n2] = &site.hosts;
+        let (n1, others) = site.hosts.split_first().expect("a machine");
         for host in &site.hosts {
             host.run("printf 'search corp.example\\nnameserver 192.0.2.2\\n' >/etc/resolv.conf");
             host.start_agent();
         }
         n1.run("tartan init --preset weave --pool 10.32.0.0/12 --pool fd00:32::/56; cp -p /etc/tartan/secrets/encryption/password /site/password");
-        n2.run(&format!(
-            "install -D -m 600 /site/password /etc/tartan/secrets/encryption/password; {}",
-            n1.run("tartan join")
-        ));
+        let join = n1.run("tartan join");
+        for host in others {
+            host.run(&format!(
+                "install -D -m 600 /site/password /etc/tartan/secrets/encryption/password; {join}"
+            ));
+        }
         site.hosts.iter().for_each(Host::start_with_image);
-        resolver::start(&n2.machine);
+        resolver::start(&others[0].machine);
         Some(site)
     }
 
     /// Starts the machines, connects them, and installs the package.
     #[track_caller]
-    fn install(release: Release, engine: Engine) -> Option<Site> {
+    fn install(release: Release, engine: Engine) -> Option<Site<N>> {
         let cache = Cache::of_user().expect("a home");
         if !cache.has(release) {
             println!("SKIPPED: nothing of Debian {release} in ~/.cache/tartan-vm: cargo xtask kernels");
@@ -136,18 +141,22 @@ impl Site {
         }
         let lock = lock();
         let folder = pack(&programs());
-        let hosts = ["n1", "n2"].map(|name| {
+        let hosts: [Host; N] = std::array::from_fn(|index| {
+            let name = ["n1", "n2", "n3"][index];
             let machine = Machine::start_in_site(&cache, release, name, folder.path()).expect("a machine");
             Host { name, engine, machine }
         });
-        let [first, second] = &hosts;
-        first.machine.connect(&second.machine).expect("a wire");
+        let switch = (N > 2).then(|| Machine::start(&cache, release, "switch").expect("a machine"));
+        match &switch {
+            Some(switch) => switch.switch(hosts.iter().map(|host| &host.machine)).expect("a switch"),
+            None => hosts[0].machine.connect(&hosts[1].machine).expect("a wire"),
+        }
         for host in &hosts {
             let (ipv4, ipv6) = (host.address(Family::Ipv4), host.address(Family::Ipv6));
             host.run(&format!("ip address add {ipv4}/24 dev eth0; ip address add {ipv6}/64 dev eth0 nodad"));
             host.run(&PREPARE.replace("PACKAGE", PACKAGE));
         }
-        Some(Site { hosts, _folder: folder, _lock: lock })
+        Some(Site { hosts, _switch: switch, _folder: folder, _lock: lock })
     }
 
     /// Waits until every agent is healthy.
@@ -158,9 +167,9 @@ impl Site {
 }
 
 impl Host {
-    /// Its address to the other machine.
+    /// Returns its address on the link between the machines.
     pub fn address(&self, family: Family) -> IpAddr {
-        let last = if self.name == "n1" { 1 } else { 2 };
+        let last: u8 = self.name[1..].parse().expect("a number");
         match family {
             Family::Ipv4 => [192, 0, 2, last].into(),
             Family::Ipv6 => [0x2001, 0xdb8, 0, 0, 0, 0, 0, u16::from(last)].into(),

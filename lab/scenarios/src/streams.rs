@@ -41,21 +41,27 @@ impl Stream {
     /// Opens it from one namespace to another, at a port of its own.
     #[track_caller]
     pub fn start(kind: Kind, from: &Path, to: &Path, address: IpAddr, port: u16) -> Stream {
-        let (stop, last) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(None)));
         let at = SocketAddr::new(address, port);
+        Stream::through(kind, from, at, to, at)
+    }
+
+    /// Opens a stream to `target`, which NAT translates to the address `at` in the server's namespace.
+    #[track_caller]
+    pub fn through(kind: Kind, from: &Path, target: SocketAddr, to: &Path, at: SocketAddr) -> Stream {
+        let (stop, last) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(None)));
         let (ends, heard) = (stop.clone(), last.clone());
         let threads = match kind {
             Kind::OneWay => {
                 let server = inside(to, || UdpSocket::bind(at)).expect("a socket");
                 server.set_read_timeout(Some(BEAT)).expect("to set, or a lock");
-                let any: IpAddr = if address.is_ipv4() { [0u8; 4].into() } else { [0u8; 16].into() };
+                let any: IpAddr = if target.is_ipv4() { [0u8; 4].into() } else { [0u8; 16].into() };
                 let client = inside(from, || UdpSocket::bind((any, 0))).expect("a socket");
                 let (sends, receives) = (ends.clone(), ends);
                 vec![
                     thread::spawn(move || {
                         while !sends.load(Ordering::Relaxed) {
                             // What is refused on the way does not arrive.
-                            let _ = client.send_to(b"x", at);
+                            let _ = client.send_to(b"x", target);
                             thread::sleep(BEAT);
                         }
                     }),
@@ -70,7 +76,7 @@ impl Stream {
             }
             Kind::Push | Kind::Ask => {
                 let listener = inside(to, || TcpListener::bind(at)).expect("a socket");
-                let client = inside(from, || TcpStream::connect_timeout(&at, Duration::from_secs(5)));
+                let client = inside(from, || TcpStream::connect_timeout(&target, Duration::from_secs(5)));
                 let client = client.expect("a connection");
                 let (server, _) = listener.accept().expect("a connection");
                 for end in [&client, &server] {

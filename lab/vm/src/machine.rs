@@ -87,6 +87,27 @@ impl Machine {
         ip(other.first, "set eth0 up").map(drop)
     }
 
+    /// Makes this machine a switch, and lays a wire to each of the others. The wires last as long as this machine.
+    ///
+    /// # Errors
+    /// Fails if one of the machines already has a wire.
+    pub fn switch<'a>(&self, others: impl IntoIterator<Item = &'a Machine>) -> Result<()> {
+        let run = |script: &str| {
+            let output = self.run(script)?;
+            anyhow::ensure!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+            Ok(())
+        };
+        run("ip link add br0 type bridge; ip link set br0 up")?;
+        for (number, other) in (1..).zip(others) {
+            self.connect(other)?;
+            // The next wire's end is called eth0, too.
+            run(&format!(
+                "ip link set eth0 down; ip link set eth0 name p{number}; ip link set p{number} master br0 up"
+            ))?;
+        }
+        Ok(())
+    }
+
     /// A path of the machine, as this one sees it.
     pub fn path(&self, path: &str) -> PathBuf {
         PathBuf::from(format!("/proc/{}/root{path}", self.first))

@@ -170,6 +170,17 @@ const ROWS: &[Row] = &[
     row("everyday", "ClusterIPs, NodePorts, host ports, DNS and a webhook: each preset, with and without a policy and encryption")
         .of("installs", "everyday::")
         .needs(image),
+    row("kube-proxy", "50 seeds of Services behave as with kube-proxy in both modes; takeover and the way back break no connection")
+        .of("kube_proxy", "differential::fifty_seeds")
+        .needs(image),
+    row("no-kube-proxy", "the everyday checks without kube-proxy in each preset; UDP flows leave a removed endpoint in 1 s")
+        .of("kube_proxy", "absent::")
+        .needs(image)
+        .timed(),
+    row("failover", "LoadBalancer addresses move in 2 s, and have one node 5 s after each of 20 sequences of cuts")
+        .of("services", "announcing::")
+        .with("TARTAN_CUT_SEEDS", "20")
+        .timed(),
     row("load-balancers", "a client behind a router reaches LoadBalancer Services, also after the assigning agent dies")
         .of("installs", "load_balancers::")
         .needs(image),

@@ -39,7 +39,7 @@ pub(crate) struct ExplainArgs {
     /// The client: [NAMESPACE/]POD, a workload, an address, or node:NAME
     #[arg(value_name = "SRC")]
     pub(crate) source: Typed<Party>,
-    /// The server, with its port: [NAMESPACE/]POD:PORT, ADDRESS:PORT, [ADDRESS]:PORT or node:NAME:PORT
+    /// The server, with its port: [NAMESPACE/]POD:PORT, SERVICE:PORT, ADDRESS:PORT, [ADDRESS]:PORT or node:NAME:PORT
     #[arg(value_name = "DST[:PORT]")]
     pub(crate) destination: Typed<Target>,
     /// The namespace of pods that are given without one [default: default]

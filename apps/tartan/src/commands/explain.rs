@@ -1,13 +1,15 @@
 //! `tartan explain`: whether a connection is allowed, and whether it works.
 
+use std::net::IpAddr;
 use std::process::ExitCode;
 
 use anyhow::Result;
 use tartan_api::explain::{Explain, Explanation, Party, Verdict};
 use tartan_api::rpc::Request;
+use tartan_api::services::ServiceRow;
 use tartan_api::verb::{BgpRouteRow, ClusterEndpointRow, NodeRow};
 use tartan_flows::workload_name;
-use tartan_model::{Cidr, Family, ProtocolNumber};
+use tartan_model::{Cidr, Family, PodName, ProtocolNumber};
 
 use crate::args::ExplainArgs;
 use crate::client::agent::Agent;
@@ -49,7 +51,7 @@ pub(crate) fn run(shared: &Shared, args: ExplainArgs) -> Result<ExitCode> {
         None => agent(shared)?,
     };
     let mut explained = agent.explain(&asked);
-    if explained.is_err() && replace_workloads(&agent, &mut asked) {
+    if explained.is_err() && replace_names(&agent, &mut asked) {
         if let Some(cluster) = shared.cluster.as_ref().filter(|_| shared.selects_many()) {
             agent = Agent::Pod(cluster.agent_pod(node_of(cluster, &asked.source).as_deref())?);
         }
@@ -77,15 +79,34 @@ pub(crate) fn run(shared: &Shared, args: ExplainArgs) -> Result<ExitCode> {
     Ok(if explanation.works() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Replaces each end that names a workload by one of its pods. Returns true if there was such an end.
-fn replace_workloads(agent: &Agent, asked: &mut Explain) -> bool {
+/// Returns the address of the Service that the server's name stands for. A pod with that name takes precedence, and so does
+/// a workload if the Service lacks the port.
+fn service_address(agent: &Agent, asked: &Explain, pods: &[ClusterEndpointRow]) -> Option<IpAddr> {
+    let Party::Pod(name) = &asked.destination else { return None };
+    let services: Vec<ServiceRow> = agent.ask(&Request::Services).ok()?;
+    let service = services
+        .iter()
+        .find(|it| it.namespace == name.namespace.as_str() && it.name == name.name.as_str())?;
+    let has_port = service.ports.iter().any(|it| it.port == asked.port);
+    let is_other = pods.iter().any(|row| row.pod == *name || !has_port && is_in_workload(row, name));
+    let has_family = |address: &IpAddr| asked.family.is_none_or(|family| family == Family::of(*address));
+    service.addresses.iter().copied().find(has_family).filter(|_| !is_other)
+}
+
+fn is_in_workload(row: &ClusterEndpointRow, name: &PodName) -> bool {
+    row.pod.namespace == name.namespace
+        && workload_name(row.pod.name.as_str(), &row.labels) == name.name.as_str()
+}
+
+/// Replaces a Service's name by its address, and a workload's name by one of its pods. Returns true if there was such a name.
+fn replace_names(agent: &Agent, asked: &mut Explain) -> bool {
     let (all, mut has_replaced, mut client) = (agent.all_endpoints().unwrap_or_default(), false, None);
+    if let Some(address) = service_address(agent, asked, &all) {
+        (asked.destination, has_replaced) = (Party::Address(address), true);
+    }
     for end in [&mut asked.source, &mut asked.destination] {
         let Party::Pod(name) = end else { continue };
-        let is_member = |row: &&ClusterEndpointRow| {
-            row.pod.namespace == name.namespace
-                && workload_name(row.pod.name.as_str(), &row.labels) == name.name.as_str()
-        };
+        let is_member = |row: &&ClusterEndpointRow| is_in_workload(row, name);
         // A pod always reaches itself, so another one is preferred as the server.
         let member =
             all.iter().filter(is_member).min_by_key(|row| (Some(&row.pod) == client.as_ref(), &row.pod));

@@ -107,9 +107,21 @@ pub fn missing_sessions(
     (!missing.is_empty()).then(|| (missing.iter().map(|node| node.id).collect(), condition))
 }
 
+/// Returns the number of pools and reservations that decide LoadBalancer addresses, which needs no BGP.
+fn used_by_services(world: &World) -> usize {
+    let pools = world.objects.all::<calico::IpPool>().filter(|it| it.spec.load_balancer_range().is_some());
+    match pools.count() {
+        count @ 1.. if crate::services::has_services(world) => {
+            count + world.objects.count(ObjectKind::IpReservation)
+        }
+        _ => 0,
+    }
+}
+
 /// Reports BGP and IPAM objects that have no effect, and BGPPeers that name a missing BGPFilter.
 pub(crate) fn object_warnings(world: &World) -> Vec<Condition> {
-    let count: usize = BGP_ONLY_KINDS.into_iter().map(|kind| world.objects.count(kind)).sum();
+    let all: usize = BGP_ONLY_KINDS.into_iter().map(|kind| world.objects.count(kind)).sum();
+    let count = all - used_by_services(world);
     if !world.local.in_sync() || world.networks.is_empty() || count == 0 {
         return Vec::new();
     }

@@ -199,9 +199,10 @@ pub fn complete_services(world: &World, objects: &mut [stored::Service], now_ms:
                 .iter()
                 .zip(&object.spec.ports)
                 .any(|(got, wanted)| got.node_port == 0 && wanted.node_port != 0);
+            let is_dual = object.spec.ip_family_policy.as_deref() == Some("RequireDualStack");
             lost_port
-                || service.spec.addresses.len()
-                    < object.spec.addresses.len().max(object.spec.ip_families.len()).max(1)
+                || object.spec.addresses.iter().any(|wanted| !service.spec.addresses.contains(wanted))
+                || service.spec.addresses.len() < object.spec.ip_families.len().max(1 + usize::from(is_dual))
         };
         if let Some((_, reason)) = problem.filter(|_| service.is_none_or(is_incomplete)) {
             return Err(format!("Service {name}: {reason}"));

@@ -134,6 +134,13 @@ impl Shared {
         ]);
     }
 
+    /// Patches the node selector of kube-proxy.
+    #[track_caller]
+    pub(crate) fn select_kube_proxy_nodes(&self, selector: &Value) {
+        let patch = format!(r#"{{"spec":{{"template":{{"spec":{{"nodeSelector":{selector}}}}}}}}}"#);
+        self.ok(&["--namespace=kube-system", "patch", "daemonset", "kube-proxy", "--patch", &patch]);
+    }
+
     /// Returns the `spec` of the network.
     pub(crate) fn network(&self) -> Value {
         self.json(&["get", "clusternetwork", "default"])["spec"].take()
@@ -155,6 +162,17 @@ impl Shared {
             let peers = self.json(&["tartan", "peers"]);
             let rows = peers.as_object().into_iter().flatten().flat_map(|(_, rows)| rows.as_array().unwrap());
             rows.filter(|row| row["sealed"] == true).count() == 6
+        });
+    }
+
+    /// Turns encryption off, and waits until no node uses the sleeve.
+    #[track_caller]
+    pub(crate) fn end_encryption(&self) {
+        self.edit_network(&serde_json::json!({"encryption": "off"}));
+        wait_until("no node uses the sleeve", PATIENCE, || {
+            let peers = self.json(&["tartan", "peers"]);
+            let rows = peers.as_object().into_iter().flatten().flat_map(|(_, rows)| rows.as_array().unwrap());
+            rows.filter(|row| row["path"] == "vxlan" || row["path"] == "direct").count() == 6
         });
     }
 

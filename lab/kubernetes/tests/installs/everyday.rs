@@ -1,11 +1,9 @@
 //! The everyday checks for each preset, with encryption off and `required`.
 
-use serde_json::json;
 use tartan_kubernetes::{Families, Options, ProxyMode};
-use tartan_scenarios::wait_until;
 
+use crate::common::Shared;
 use crate::common::everyday::Everyday;
-use crate::common::{PATIENCE, Shared};
 
 fn check(preset: &str, proxy: ProxyMode) {
     let Some(cluster) = Shared::bare(Options { family: Families::Dual, proxy }) else { return };
@@ -18,12 +16,7 @@ fn check(preset: &str, proxy: ProxyMode) {
     cluster.wait_until_encrypted();
     let everyday = Everyday::deploy(&cluster);
     everyday.check(true);
-    cluster.edit_network(&json!({"encryption": "off"}));
-    wait_until("no node uses the sleeve", PATIENCE, || {
-        let peers = cluster.json(&["tartan", "peers"]);
-        let rows = peers.as_object().into_iter().flatten().flat_map(|(_, rows)| rows.as_array().unwrap());
-        rows.filter(|row| row["path"] == "vxlan" || row["path"] == "direct").count() == 6
-    });
+    cluster.end_encryption();
     everyday.check(false);
 }
 

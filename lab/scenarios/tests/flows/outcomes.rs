@@ -16,6 +16,8 @@ use crate::testbed::{PORT, TIMEOUT, Testbed, flows, flush_conntrack, tartan};
 const OPEN: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: open}, spec: {podSelector: {}, ingress: [{}]}}";
 
 fn attempt(bed: &Testbed, server: SocketAddr) {
+    // The log orders connections by their start in milliseconds, so no two may start in the same one.
+    std::thread::sleep(Duration::from_millis(2));
     bed.in_client(|| assert!(TcpStream::connect_timeout(&server, Duration::from_millis(200)).is_err()));
 }
 

@@ -49,6 +49,7 @@ pages! {
     podman: "docs/guides/podman.md" => with_podman,
     pools_and_networks: "docs/guides/pools-and-networks.md" => in_lab,
     racks: "docs/guides/racks.md" => in_lab,
+    services: "docs/guides/services.md" => in_lab,
     service_mesh: "docs/guides/service-mesh.md" => in_lab,
     three_docker_hosts: "docs/guides/three-docker-hosts.md" => with_docker,
     health: "docs/operations/health.md" => in_lab,

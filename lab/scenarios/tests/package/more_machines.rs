@@ -65,13 +65,8 @@ fn three_machines_share_an_etcd() {
 /// route, and what podman needs beside other machines on one kernel.
 fn connect(cache: &Cache, machines: &[Bare]) -> Bare {
     let switch = Bare(Machine::start(cache, Release::Bookworm, "switch").unwrap());
-    switch.run("ip link add br0 type bridge; ip link set br0 up");
+    switch.0.switch(machines.iter().map(|machine| &machine.0)).unwrap();
     for (number, machine) in (1..).zip(machines) {
-        switch.0.connect(&machine.0).unwrap();
-        // The next wire's end is called eth0, too.
-        switch.run(&format!(
-            "ip link set eth0 down; ip link set eth0 name p{number}; ip link set p{number} master br0 up"
-        ));
         machine.run(&format!(
             "ip address add 10.0.0.{number}/24 dev eth0; ip route add default via 10.0.0.254
              printf '%032x\\n' {number} >/etc/machine-id

@@ -71,7 +71,10 @@ impl Play {
         let pods: BTreeMap<_, _> = names.map(|name| (name, Pod::of(&lab, name))).into();
         let play = Play {
             disks: BTreeMap::new(),
-            services: [(1, "db"), (2, "p2")].map(|(number, pod)| Service::add(&lab, number, &pods[pod])),
+            services: [(1, "db"), (2, "p2")].map(|(number, pod)| match seed % 3 {
+                0 => Service::add(&lab, number, &pods[pod]),
+                _ => Service::apply(&lab, pod, OPEN),
+            }),
             has_host_firewall: setup.has_host_firewall,
             pods,
             lab,

@@ -1,10 +1,12 @@
-//! Services by rules like kube-proxy's, on all nodes.
+//! Services on all nodes: Tartan's own, or rules like kube-proxy's.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
+use serde_json::json;
 use tartan_scenarios::{Lab, SECRET, inside};
 
+use crate::apply;
 use crate::packets::Pod;
 use crate::plan::NODES;
 
@@ -17,6 +19,20 @@ pub(crate) struct Service {
 }
 
 impl Service {
+    /// Applies a Service of Tartan's own for a pod, which gets the label `app` with its name.
+    pub(crate) fn apply(lab: &Lab, name: &str, port: u16) -> Service {
+        let metadata = json!({"name": name, "labels": {"app": name}});
+        let ports =
+            [port, PORT].map(|port| json!({"name": format!("p{port}"), "port": port, "protocol": "UDP"}));
+        let spec =
+            json!({"ipFamilyPolicy": "PreferDualStack", "selector": metadata["labels"], "ports": ports});
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata});
+        let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec});
+        apply(lab, "n1", &format!("{pod}\n---\n{service}")).ok();
+        let mut stored = lab.ask("n1", &["get", "service", name]);
+        Service { addresses: serde_json::from_value(stored[0]["spec"]["clusterIPs"].take()).unwrap() }
+    }
+
     /// Adds rules like kube-proxy's, which masquerade connections from nodes but not from pods.
     pub(crate) fn add(lab: &Lab, number: u8, pod: &Pod) -> Service {
         let mut addresses = Vec::new();

@@ -8,7 +8,7 @@ use tartan_model::Family;
 use tartan_scenarios::policies::apply;
 use tartan_scenarios::{Container, Lab, Place, holds_within, wait_until};
 
-use super::script::{BACKENDS, MTU, NARROW_MTU, Slot, Target};
+use super::script::{BACKENDS, MTU, NARROW_MTU, SLOTS, Script, Slot, Target};
 use crate::host::Host;
 use crate::pair::TIMEOUT;
 use crate::testbed::service;
@@ -42,6 +42,7 @@ pub(super) struct Cluster {
     pub(super) outside: Host,
     wire: Host,
     pods_added: usize,
+    has_own_service: bool,
     pub(super) lab: Lab,
 }
 
@@ -58,9 +59,10 @@ fn node_of(backend: usize) -> &'static str {
 }
 
 impl Cluster {
-    pub(super) fn up(options: &str, fast_path: &str) -> Cluster {
+    pub(super) fn up(Script { options, has_own_service, .. }: &Script, fast_path: &str) -> Cluster {
         let all = format!(
-            "--nodes 2 --pods 0 --family dual --underlay dual {options} --set mtu={MTU} --set fastPath={fast_path}"
+            "--nodes 2 --pods 0 --family dual --underlay dual {options} --set mtu={MTU} --set fastPath={fast_path} \
+             --set serviceRanges=[10.96.0.0/16,fd00:10:96::/112]"
         );
         let lab = Lab::beside(&format!("t-{fast_path}"), &all.split(' ').collect::<Vec<_>>());
         let host = |name: &str, addresses| Host { name: name.into(), netns: lab.netns(name), addresses };
@@ -74,9 +76,11 @@ impl Cluster {
             outside: host("outside", vec![[192, 0, 2, 2].into()]),
             wire: host("wire", Vec::new()),
             pods_added: BACKENDS + 1,
+            has_own_service: *has_own_service,
             lab,
         };
         cluster.deny(false);
+        (0..BACKENDS).filter(|_| *has_own_service).for_each(|backend| cluster.label(backend));
         cluster.select(0);
         cluster.backends.iter().for_each(|pod| cluster.wait_until_reached(pod));
         cluster
@@ -119,8 +123,38 @@ impl Cluster {
         }
     }
 
-    /// Replaces the rules of the Service, which are like kube-proxy's.
+    /// Makes a pod the only endpoint of the Service.
     pub(super) fn select(&self, backend: usize) {
+        if self.has_own_service { self.apply_service(backend) } else { self.write_rules(backend) }
+    }
+
+    /// Lets Tartan's Service select the pod that is a backend now, or that replaces it.
+    fn apply_service(&self, backend: usize) {
+        let port = |(port, protocol): (u16, &str)| json!({"name": format!("{}{port}", protocol.to_lowercase()), "protocol": protocol, "port": port, "nodePort": port});
+        let ports =
+            (FIRST_PORT..).take(SLOTS).flat_map(|number| [(number, "TCP"), (number, "UDP")]).map(port);
+        let spec = json!({
+            "type": "NodePort", "clusterIPs": Family::ALL.map(|family| service(family).ip()),
+            "selector": {"backend": backend.to_string()}, "ports": ports.collect::<Vec<_>>(),
+        });
+        let service =
+            json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"}, "spec": spec});
+        self.apply_and_sweep(&service);
+    }
+
+    fn label(&self, backend: usize) {
+        let metadata = json!({"name": self.backends[backend].host.name, "labels": {"app": "pod", "backend": backend.to_string()}});
+        self.apply_and_sweep(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata}));
+    }
+
+    /// Both labs must have deleted the conntrack entries of former endpoints before traffic continues.
+    fn apply_and_sweep(&self, object: &Value) {
+        apply(&self.lab, &object.to_string());
+        std::thread::sleep(Duration::from_millis(600));
+    }
+
+    /// Replaces the rules of the Service, which are like kube-proxy's.
+    fn write_rules(&self, backend: usize) {
         let [ipv4, ipv6] = Family::ALL.map(|family| self.backends[backend].host.address(family));
         let [service_ipv4, service_ipv6] = Family::ALL.map(|family| service(family).ip());
         let node = self.nodes[0].address(Family::Ipv4);
@@ -149,6 +183,9 @@ impl Cluster {
         self.wait_until_reached(&new);
         self.backends[backend] = new;
         self.pods_added += 1;
+        if self.has_own_service {
+            self.label(backend);
+        }
     }
 
     pub(super) fn deny(&self, denies: bool) {

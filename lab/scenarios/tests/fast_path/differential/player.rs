@@ -16,7 +16,7 @@ pub(super) struct Player {
 
 impl Player {
     pub(super) fn new(script: &Script, fast_path: &str) -> Player {
-        let cluster = Cluster::up(script.options, fast_path);
+        let cluster = Cluster::up(script, fast_path);
         let connect = |(number, slot): (usize, &Slot)| {
             let (client, target) = cluster.ends(number, *slot);
             let mut connection = Connection::new(*slot, client, target);

@@ -12,7 +12,7 @@ pub(super) const NARROW_MTU: usize = 1350;
 /// The first two backends are on `n2`, and the last one is on `n1`, with the client.
 pub(super) const BACKENDS: usize = 3;
 
-const SLOTS: usize = 6;
+pub(super) const SLOTS: usize = 6;
 const EPISODES: usize = 36;
 /// Longer than the lease of a cache entry.
 const IDLE_MS: u64 = 1100;
@@ -104,6 +104,8 @@ pub(super) enum Step {
 #[derive(Debug, Clone)]
 pub(super) struct Script {
     pub(super) options: &'static str,
+    /// True if Tartan implements the Service. Otherwise rules like kube-proxy's do.
+    pub(super) has_own_service: bool,
     pub(super) slots: Vec<Slot>,
     pub(super) steps: Vec<Step>,
 }
@@ -111,7 +113,7 @@ pub(super) struct Script {
 impl Script {
     pub(super) fn generate(seed: u64) -> Script {
         let options = [CANAL, BRIDGED_CANAL, CANAL, CALICO][(seed % 4) as usize];
-        let script = Script { options, slots: Vec::new(), steps: Vec::new() };
+        let script = Script { options, has_own_service: seed % 3 == 1, slots: Vec::new(), steps: Vec::new() };
         let mut generator = Generator { chance: Chance::new(seed), script, path: "vxlan" };
         (0..SLOTS).for_each(|number| generator.add_slot(number % 3 != 2));
         (0..EPISODES).for_each(|_| generator.add_episode());

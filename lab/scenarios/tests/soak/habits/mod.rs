@@ -59,7 +59,7 @@ fn podman_5() {
 fn check(release: Release, engine: Engine) {
     Cache::of_user().unwrap().fill(release).unwrap();
     let start = Instant::now();
-    let site = Site::set_up_mesh(release, engine).unwrap();
+    let site: Site = Site::set_up_mesh(release, engine).unwrap();
     let [n1, n2] = &site.hosts;
     let of_docker = OF_DOCKER.into_iter().filter(|_| engine == Engine::Docker);
     let last: Check = ("dead host", names::a_dead_host_has_no_names);

@@ -1,0 +1,112 @@
+//! Decides which observations are the same, and which differences the guide lists.
+
+use std::collections::BTreeMap;
+
+use tartan_kubernetes::ProxyMode;
+use tartan_scenarios::calls::{Answer, TIMEOUT};
+
+use super::observe::{Frontend, Observation, Question, in_parallel};
+
+const GUIDE: &str = include_str!("../../../../../docs/guides/services.md");
+
+/// Returns the guide's name for a deliberate difference.
+fn deliberate(
+    mode: ProxyMode,
+    question: &Question<'_>,
+    theirs: &Observation,
+    ours: &Observation,
+) -> Option<&'static str> {
+    let is = |observation: &Observation, answer: Answer| *observation == [answer].into();
+    let is_iptables = mode == ProxyMode::Iptables;
+    match question.frontend {
+        Frontend::OtherPort if is_iptables && is(theirs, Answer::Silent) && is(ours, Answer::Refused) => {
+            Some("Other ports of a cluster IP")
+        }
+        Frontend::Loopback if is_iptables && is(ours, Answer::Refused) => Some("Node ports on 127.0.0.1"),
+        _ => None,
+    }
+}
+
+pub(super) struct Report {
+    /// The number of equal observations, by the kind of frontend and of answer.
+    equal: BTreeMap<(Frontend, &'static str), usize>,
+    accepted: BTreeMap<&'static str, usize>,
+    unexpected: Vec<String>,
+}
+
+impl Report {
+    /// Compares the observations. Tartan must still serve the cluster, because its differing ones are repeated.
+    pub(super) fn new(
+        mode: ProxyMode,
+        questions: &[Question<'_>],
+        expected: &[Observation],
+        found: Vec<Observation>,
+    ) -> Report {
+        let of_twin = |index: usize| {
+            let (own, first) = (&questions[index], |name: &str| {
+                questions.iter().position(|it| it.case.name == name).unwrap()
+            });
+            &expected[first(own.case.name.trim_end_matches("-sticky")) + index - first(&own.case.name)]
+        };
+        // With session affinity, each proxy chooses one of the endpoints that the same Service has without it.
+        let is_same = |index: usize, ours: &Observation| {
+            *ours == expected[index]
+                || questions[index].case.is_sticky()
+                    && ours.len() == expected[index].len()
+                    && ours.is_subset(of_twin(index))
+        };
+        let explain =
+            |index: usize, ours: &Observation| deliberate(mode, &questions[index], &expected[index], ours);
+        let check = |(index, ours): &(usize, Observation)| {
+            // A busy machine can cause a timeout.
+            let is_doubtful =
+                ours.contains(&Answer::Silent) && !is_same(*index, ours) && explain(*index, ours).is_none();
+            if is_doubtful { questions[*index].ask(TIMEOUT) } else { ours.clone() }
+        };
+        let mut report = Report { equal: BTreeMap::new(), accepted: BTreeMap::new(), unexpected: Vec::new() };
+        for (index, ours) in
+            in_parallel(&Vec::from_iter(found.into_iter().enumerate()), check).iter().enumerate()
+        {
+            let question = &questions[index];
+            if is_same(index, ours) {
+                let kind = match ours.first() {
+                    Some(Answer::From { .. }) => "answered",
+                    Some(Answer::Refused) => "refused",
+                    _ => "silent",
+                };
+                *report.equal.entry((question.frontend, kind)).or_default() += 1;
+            } else if let Some(name) = explain(index, ours) {
+                *report.accepted.entry(name).or_default() += 1;
+            } else {
+                let (case, theirs) = (question.case, &expected[index]);
+                let objects = serde_json::json!([case.labels, case.spec, case.ingress, case.slices]);
+                report
+                    .unexpected
+                    .push(format!("{question}\n  kube-proxy: {theirs:?}\n  Tartan: {ours:?}\n  {objects}"));
+            }
+        }
+        report
+    }
+
+    #[track_caller]
+    pub(super) fn assert_only_deliberate(&self) {
+        println!("equal: {:?}\ndeliberate differences: {:?}", self.equal, self.accepted);
+        assert!(
+            self.unexpected.is_empty(),
+            "{} differences:\n{}",
+            self.unexpected.len(),
+            self.unexpected.join("\n")
+        );
+        for name in self.accepted.keys() {
+            assert!(
+                GUIDE.contains(&format!("| {name} |")),
+                "the guide does not list the difference {name:?}"
+            );
+        }
+        for frontend in
+            [Frontend::ClusterIp, Frontend::NodePort, Frontend::LoadBalancer, Frontend::ExternalIp]
+        {
+            assert!(self.equal.contains_key(&(frontend, "answered")), "no {frontend:?} has answered");
+        }
+    }
+}

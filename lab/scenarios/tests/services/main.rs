@@ -1,0 +1,15 @@
+//! Services outside Kubernetes, with real agents and packets.
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    reason = "a test that cannot go on stops"
+)]
+
+mod announcing;
+mod changes;
+mod compose;
+mod reports;
+mod testbed;
+mod translation;

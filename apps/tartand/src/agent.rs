@@ -61,6 +61,8 @@ pub struct Parts<K> {
     pub journal: Journal,
     /// The file that records the progress of deleting stale conntrack entries. It must not survive a reboot.
     pub swept_file: Option<PathBuf>,
+    /// The file with the node ports that other programs use.
+    pub busy_ports_file: Option<PathBuf>,
     pub kernel: K,
     /// The backend that holds the cluster's shared state.
     pub cluster: Arc<dyn ClusterBackend>,
@@ -135,7 +137,13 @@ impl<K: NodeKernel> Agent<K> {
         let mut kernel = KernelSync::new(parts.kernel, parts.uplink, now);
         kernel.find_uplink(&mut state, now);
         state.apply(Update::Services(ServiceUpdate::Settings(parts.services)));
-        let services = Services::new(&mut state, kernel.kernel(), parts.cluster.reports_own_pods(), now)?;
+        let services = Services::new(
+            &mut state,
+            kernel.kernel(),
+            parts.cluster.reports_own_pods(),
+            parts.busy_ports_file,
+            now,
+        )?;
         let mut prober = Prober::new(parts.probes, now);
         prober.restore(&mut state);
         let names = NameStatus::default();

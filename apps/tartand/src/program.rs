@@ -143,6 +143,7 @@ fn run(config: &Config) -> anyhow::Result<End> {
         installation: installation.clone(),
         journal,
         swept_file: Some(config.run_dir.join("swept")),
+        busy_ports_file: Some(config.state_dir.join("busy-ports.json")),
         kernel,
         cluster: cluster.clone(),
         events,

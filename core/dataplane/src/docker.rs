@@ -34,6 +34,21 @@ impl DockerHost {
         ]
     }
 
+    /// Returns the chains that mark connections to Services, which can enter and leave by the uplink. `matches` identify them.
+    pub(crate) fn service_chains(&self, matches: impl Iterator<Item = Rule>) -> [Chain; 3] {
+        let entries = matches.map(|rule| [rule, vec![goto("passing_from")]].concat());
+        let uplinks = self
+            .uplink_bridges
+            .iter()
+            .map(|bridge| vec![is_link(Field::Iifname, bridge), goto("passing_to")]);
+        let others = [vec![is(Field::Iifkind, BRIDGE), ACCEPT], vec![goto("passing_to")]];
+        [
+            Chain::new("passing_to", self.marking(Field::Oifname, Field::Oifkind)),
+            Chain::new("passing_from", uplinks.chain(others).collect()),
+            Chain::filter("passing", Hook::Forward, GUARDS, entries.collect()),
+        ]
+    }
+
     /// Returns rules that mark pod traffic as accepted, unless it comes from or goes to another program's local bridge.
     /// Marking that traffic would bypass Docker's rules for internal networks, which come after Tartan's rule.
     fn marking(&self, name: Field, kind: Field) -> Vec<Rule> {

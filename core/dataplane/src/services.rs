@@ -17,6 +17,7 @@ use tartan_model::{Cidr, Family, Protocol};
 use crate::Row;
 use crate::nftables::{Element, Set, TableId, Value};
 pub use rules::table;
+pub(crate) use rules::translated;
 pub use sets::CLIENTS;
 use sets::FrontendSets;
 pub use slots::{MAX_ENDPOINTS, stable_hash};

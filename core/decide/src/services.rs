@@ -86,6 +86,8 @@ pub struct Services {
     /// An entry for each Service of type LoadBalancer, and for each other Service that has something to announce.
     exposed: BTreeMap<ObjectName, Exposed>,
     stale: Stale,
+    /// True while the update of a node is applied. It matters only if it has effects, which a health report does not.
+    is_node_update: bool,
 }
 
 /// Returns true if a network asks Tartan to implement Services.
@@ -167,15 +169,16 @@ impl Services {
             Update::Endpoints(_, all) => all.values().any(declares),
             _ => false,
         };
-        self.stale.site |=
-            matches!(update, Update::Node(..) | Update::ServiceRanges(_) | Update::GossipsAt(_));
+        self.stale.site |= matches!(update, Update::ServiceRanges(_) | Update::GossipsAt(_));
+        self.is_node_update = matches!(update, Update::Node(..));
         self.stale.definitions |=
             !matches!(update, Update::PathState(..) | Update::Services(_) | Update::Policy(..));
     }
 
     /// Notes the scopes that another part of the World has made dirty.
     pub(crate) fn note_effects(&mut self, effects: &Effects) {
-        self.stale.site |= effects.dirty.contains(&Scope::Node);
+        self.stale.site |= effects.dirty.contains(&Scope::Node)
+            || mem::take(&mut self.is_node_update) && !effects.dirty.is_empty();
         self.stale.local_pods |= effects.dirty.iter().any(|scope| matches!(scope, Scope::Endpoint(_)));
     }
 
@@ -211,7 +214,7 @@ pub(crate) fn finish_batch(world: &mut World) -> BTreeSet<Scope> {
     let Stale { site, local_pods, definitions } =
         if may_be_idle { Stale::default() } else { mem::take(&mut world.services.stale) };
     if site {
-        let (site, shared) = (site::site(world), site::shared(world));
+        let site = site::site(world);
         let silent: BTreeSet<String> =
             world.services.silent.iter().map(|peer| world.peers.name_of(peer)).collect();
         let services = &mut world.services;
@@ -219,16 +222,22 @@ pub(crate) fn finish_batch(world: &mut World) -> BTreeSet<Scope> {
         for node in silent.symmetric_difference(&services.silent_names) {
             services.proxy.set_silent(node, silent.contains(node));
         }
-        (services.silent_names, services.shared) = (silent, shared);
+        services.silent_names = silent;
         // The candidates for announcing an address depend on all nodes.
-        dirty.extend(services.exposed.keys().cloned().map(Scope::Service).chain([Scope::Services]));
+        dirty.extend(services.exposed.keys().cloned().map(Scope::Service));
     }
     if definitions && !is_kubernetes {
         dirty.extend(definitions::refresh(world).then_some(Scope::Services));
     }
     let is_ready = is_enabled && world.local.is_ready();
+    let changed = world.services.proxy.take_changed();
+    // Outside Kubernetes, the routes lead to the addresses of single Services.
+    if site || !is_kubernetes && !changed.is_empty() {
+        world.services.shared = site::shared(world);
+        dirty.insert(Scope::Services);
+    }
     let services = &mut world.services;
-    for name in services.proxy.take_changed() {
+    for name in changed {
         // The node's scope stands for its BGP speaker.
         dirty.extend(services.expose(&name).then_some(Scope::Node));
         dirty.insert(Scope::Service(name));

@@ -15,15 +15,15 @@ use tartan_model::Mac;
 const FAST_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval at which the holder and the further candidates ask.
 const SLOW_INTERVAL: Duration = Duration::from_secs(1);
-/// The other nodes of a link together ask at most this often.
-const OBSERVER_SPACING: Duration = Duration::from_millis(20);
+/// The other nodes of a link together ask at most this often, for all addresses together.
+const OBSERVER_SPACING: Duration = Duration::from_millis(10);
 const FAST_CANDIDATES: usize = 3;
 /// Maximum number of candidates that would claim an address.
 const MAX_CANDIDATES: usize = 8;
 /// The number of unanswered requests after which a holder counts as gone.
 const MAX_MISSES: u8 = 3;
 /// Every this many requests go to all hosts, to detect a second holder. The others go only to the known one.
-const BROADCAST_EVERY: u32 = 5;
+const BROADCAST_EVERY: u32 = 15;
 /// How long a holder waits for another to yield. A holder whose agent is down never does.
 const CONFLICT_TIME: Duration = Duration::from_millis(2500);
 /// How long a holder that is no longer a candidate waits for its successor.
@@ -83,6 +83,8 @@ pub enum Message {
 #[derive(Debug, Clone)]
 pub struct Election {
     pub ballot: Ballot,
+    /// The number of addresses that are elected on the link.
+    pub addresses: u32,
     is_holder: bool,
     /// The other hosts that answer, each with the number of requests since its last answer.
     others: BTreeMap<Mac, u8>,
@@ -103,6 +105,7 @@ impl Election {
     pub fn new(ballot: Ballot, is_holder: bool, now: Duration) -> Election {
         Election {
             ballot,
+            addresses: 1,
             is_holder,
             others: BTreeMap::new(),
             asked_at: None,
@@ -189,7 +192,9 @@ impl Election {
         let interval = match turn {
             _ if has_miss || self.conflict_since.is_some() => FAST_INTERVAL,
             Some(turn) if turn < FAST_CANDIDATES || self.unanswered_since.is_some() => FAST_INTERVAL,
-            None if !self.is_holder => SLOW_INTERVAL.max(OBSERVER_SPACING * self.ballot.nodes),
+            None if !self.is_holder => {
+                SLOW_INTERVAL.max(OBSERVER_SPACING * self.ballot.nodes * self.addresses)
+            }
             _ => SLOW_INTERVAL,
         };
         if self.asked_at.is_some_and(|at| now < at + interval) {

@@ -87,6 +87,8 @@ pub fn call_on(socket: &UdpSocket, timeout: Duration) -> Answer {
     let received = socket
         .set_read_timeout(Some(timeout))
         .and_then(|()| socket.send(b"\n"))
+        // The sender's own rules fail the call, whether they drop the datagram or also refuse it.
+        .or_else(|error| if error.kind() == ErrorKind::PermissionDenied { Ok(0) } else { Err(error) })
         .and_then(|_| socket.recv(&mut bytes));
     Answer::parse(received.map(|length| bytes[..length].to_vec()))
 }

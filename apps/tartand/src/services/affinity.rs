@@ -11,6 +11,8 @@ use tracing::warn;
 
 /// A connection that was translated just before an endpoint's removal records it just after, so a second pass follows.
 const SECOND_PASS_DELAY: Duration = Duration::from_secs(1);
+/// Passes over the clients use at most 1/`TIME_SHARE` of the event loop's time.
+const TIME_SHARE: u32 = 10;
 
 #[derive(Default)]
 pub(super) struct Affinities {
@@ -18,11 +20,12 @@ pub(super) struct Affinities {
     valid: BTreeMap<ObjectName, BTreeSet<(u32, SocketAddr)>>,
     is_stale: bool,
     second_pass_at: Option<Instant>,
+    paused_until: Option<Instant>,
 }
 
 impl Affinities {
     pub(super) fn deadline(&self) -> Option<Instant> {
-        self.second_pass_at
+        self.paused_until.or(self.second_pass_at)
     }
 
     pub(super) fn note(&mut self, name: &ObjectName, balancers: &[Balancer], now: Instant) {
@@ -42,14 +45,20 @@ impl Affinities {
     }
 
     pub(super) fn settle(&mut self, kernel: &mut Kernel, has_table: bool, now: Instant) {
+        if now < self.paused_until.unwrap_or(now) {
+            return;
+        }
+        self.paused_until = None;
         let is_due =
             self.second_pass_at.take_if(|at| now >= *at).is_some() | std::mem::take(&mut self.is_stale);
-        if is_due
-            && has_table
-            && let Err(error) = kernel.retain_affinities(&self.valid.values().flatten().copied().collect())
-        {
+        if !is_due || !has_table {
+            return;
+        }
+        let start = Instant::now();
+        if let Err(error) = kernel.retain_affinities(&self.valid.values().flatten().copied().collect()) {
             warn!("cannot remove the session affinities of former endpoints: {error}");
             self.second_pass_at = Some(now + SECOND_PASS_DELAY);
         }
+        self.paused_until = Some(now + start.elapsed() * TIME_SHARE);
     }
 }

@@ -228,6 +228,7 @@ impl Elections {
             if election.ballot != *ballot {
                 election.ballot = ballot.clone();
             }
+            election.addresses = u32::try_from(self.addresses.len()).unwrap_or(u32::MAX);
             let messages = election.poll(has_carrier, now);
             if election.is_holder() != was_holder {
                 proxy.set(*address, !was_holder)?;

@@ -9,31 +9,34 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use socket2::{Domain, Socket, Type};
 use tartan_http::{Handler, Reply, Serving};
-use tartan_model::ObjectName;
+use tartan_model::{Family, ObjectName};
 
 /// The port of `/healthz` and `/livez`.
-const NODE_PORT: u16 = 10_256;
+const NODE_PORT: Listener = (10_256, None);
 /// The interval at which the event loop confirms that it runs, and tries busy ports again.
 const INTERVAL: Duration = Duration::from_secs(3);
 /// The node is unhealthy if its rules have not been current for this long.
 const MAX_AGE: Duration = Duration::from_secs(60);
 
+/// A port, in one family or in both.
+type Listener = (u16, Option<Family>);
+
 struct Facts {
     current_at: Instant,
     is_draining: bool,
     /// The Service of each `healthCheckNodePort`, and the number of its ready endpoints on this node.
-    services: BTreeMap<u16, (ObjectName, usize)>,
+    services: BTreeMap<Listener, (ObjectName, usize)>,
 }
 
 #[derive(Clone)]
 struct Port {
-    number: u16,
+    listener: Listener,
     facts: Arc<Mutex<Facts>>,
 }
 
 pub(super) struct HealthPorts {
     facts: Arc<Mutex<Facts>>,
-    servers: BTreeMap<u16, io::Result<Serving>>,
+    servers: BTreeMap<Listener, io::Result<Serving>>,
     has_changed: bool,
     check_at: Option<Instant>,
 }
@@ -60,16 +63,17 @@ impl HealthPorts {
 
     pub(super) fn failures(&self) -> impl Iterator<Item = String> {
         let failed = self.servers.iter().filter_map(|(port, server)| Some((port, server.as_ref().err()?)));
-        failed.map(|(port, error)| {
+        failed.map(|((port, _), error)| {
             format!("cannot serve the health checks of load balancers on port {port}: {error}")
         })
     }
 
-    pub(super) fn note(&mut self, name: &ObjectName, check: Option<(u16, usize)>) {
+    pub(super) fn note(&mut self, name: &ObjectName, checks: Vec<(Listener, usize)>) {
         let services = &mut lock(&self.facts).services;
         self.has_changed |=
-            services.extract_if(.., |_, (other, _)| other == name).count() > 0 || check.is_some();
-        services.extend(check.map(|(port, endpoints)| (port, (name.clone(), endpoints))));
+            services.extract_if(.., |_, (other, _)| other == name).count() > 0 || !checks.is_empty();
+        services
+            .extend(checks.into_iter().map(|(listener, endpoints)| (listener, (name.clone(), endpoints))));
     }
 
     pub(super) fn settle(&mut self, is_active: bool, is_current: bool, is_draining: bool, now: Instant) {
@@ -80,42 +84,47 @@ impl HealthPorts {
         if !std::mem::take(&mut self.has_changed) && !is_due {
             return;
         }
-        let wanted: Vec<u16> =
+        let wanted: Vec<Listener> =
             facts.services.keys().copied().chain([NODE_PORT]).filter(|_| is_active).collect();
         // Stopping a server waits for its handlers, which need the lock.
         drop(facts);
         self.servers.retain(|port, server| wanted.contains(port) && server.is_ok());
-        for number in wanted {
-            let serve = |listener| {
-                tartan_http::serve_on(listener, Arc::new(Port { number, facts: self.facts.clone() }))
+        for listener in wanted {
+            let serve = |socket| {
+                tartan_http::serve_on(socket, Arc::new(Port { listener, facts: self.facts.clone() }))
                     .map_err(io::Error::other)
             };
-            self.servers.entry(number).or_insert_with(|| listen(number).and_then(serve));
+            self.servers.entry(listener).or_insert_with(|| listen(listener).and_then(serve));
         }
         self.check_at = is_active.then(|| now + INTERVAL);
     }
 }
 
-fn listen(port: u16) -> io::Result<TcpListener> {
+fn listen((port, family): Listener) -> io::Result<TcpListener> {
     let on = |address: IpAddr| {
         let socket = Socket::new(Domain::for_address(SocketAddr::new(address, port)), Type::STREAM, None)?;
         socket.set_reuse_address(true)?;
         if address.is_ipv6() {
-            socket.set_only_v6(false)?;
+            socket.set_only_v6(family.is_some())?;
         }
         socket.bind(&SocketAddr::new(address, port).into())?;
         socket.listen(128).map(|()| socket.into())
     };
-    on(Ipv6Addr::UNSPECIFIED.into()).or_else(|error| {
-        if error.kind() == ErrorKind::AddrInUse { Err(error) } else { on(Ipv4Addr::UNSPECIFIED.into()) }
-    })
+    let (ipv4, ipv6) = (|| on(Ipv4Addr::UNSPECIFIED.into()), || on(Ipv6Addr::UNSPECIFIED.into()));
+    match family {
+        Some(Family::Ipv4) => ipv4(),
+        Some(Family::Ipv6) => ipv6(),
+        None => {
+            ipv6().or_else(|error| if error.kind() == ErrorKind::AddrInUse { Err(error) } else { ipv4() })
+        }
+    }
 }
 
 impl Handler for Port {
     fn handle(&self, path: &str, _: &str) -> Reply {
         let facts = lock(&self.facts);
         let is_live = facts.current_at.elapsed() < MAX_AGE;
-        let (is_healthy, body) = match (facts.services.get(&self.number), path) {
+        let (is_healthy, body) = match (facts.services.get(&self.listener), path) {
             (Some((service, endpoints)), _) => {
                 let service = json!({"namespace": service.namespace, "name": service.name});
                 (
@@ -123,8 +132,8 @@ impl Handler for Port {
                     json!({"service": service, "localEndpoints": endpoints, "serviceProxyHealthy": is_live}),
                 )
             }
-            (None, "/livez") if self.number == NODE_PORT => (is_live, json!({"healthy": is_live})),
-            (None, "/healthz") if self.number == NODE_PORT => (
+            (None, "/livez") if self.listener == NODE_PORT => (is_live, json!({"healthy": is_live})),
+            (None, "/healthz") if self.listener == NODE_PORT => (
                 is_live && !facts.is_draining,
                 json!({"healthy": is_live, "nodeEligible": !facts.is_draining}),
             ),

@@ -12,6 +12,7 @@ mod sysctls;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::time::Instant;
 
 use tartan_decide::{Scope, ServiceUpdate, Update, World, query};
@@ -33,7 +34,7 @@ pub(crate) struct Services {
     /// The Services whose decisions have changed since [`Services::settle`] last ran.
     changed: BTreeSet<ObjectName>,
     have_nodes_changed: bool,
-    /// The Services that are not announced yet, because the kernel lacks their rules.
+    /// The Services whose current rules the kernel lacks. Their announcement and their cleanup wait.
     unloaded: BTreeSet<ObjectName>,
     node_ports: NodePorts,
     sysctls: Sysctls,
@@ -50,6 +51,7 @@ impl Services {
         state: &mut NodeState,
         kernel: &mut impl NodeKernel,
         is_in_kubernetes: bool,
+        busy_ports_file: Option<PathBuf>,
         now: Instant,
     ) -> anyhow::Result<Services> {
         let is_loaded = kernel.for_services().is_some_and(tartan_kernel::Kernel::has_services_table);
@@ -59,7 +61,7 @@ impl Services {
             changed: BTreeSet::new(),
             have_nodes_changed: true,
             unloaded: BTreeSet::new(),
-            node_ports: NodePorts::new(),
+            node_ports: NodePorts::new(busy_ports_file, now),
             sysctls: Sysctls::default(),
             stale_flows: StaleFlows::new(now)?,
             affinities: Affinities::default(),
@@ -123,17 +125,17 @@ impl Services {
             state.apply(Update::Services(ServiceUpdate::Loaded(is_loaded)));
         }
         let (world, changed) = (state.world(), mem::take(&mut self.changed));
-        for name in &changed {
-            let balancers = if is_active { world.services.proxy().balancers(name).0 } else { Vec::new() };
-            self.stale_flows.note(name, &balancers);
-            self.affinities.note(name, &balancers, now);
-            self.health.note(name, query::health_check(world, name).filter(|_| self.is_in_kubernetes));
+        for name in changed.iter().filter(|_| self.is_in_kubernetes) {
+            self.health.note(name, query::health_checks(world, name));
         }
         self.unloaded.extend(changed);
         for name in self
             .unloaded
             .extract_if(.., |name| sync.view().out_of_sync(&Scope::Service(name.clone())).is_empty())
         {
+            let balancers = if is_active { world.services.proxy().balancers(&name).0 } else { Vec::new() };
+            self.stale_flows.note(&name, &balancers);
+            self.affinities.note(&name, &balancers, now);
             self.announcer.set_service(&name, query::link_addresses(world, &name));
         }
         self.announcer.settle(is_active, mem::take(&mut self.have_nodes_changed), || node_names(world));

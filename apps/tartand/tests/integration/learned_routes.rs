@@ -112,6 +112,7 @@ fn start(folder: &Path) -> (Agent<Kernel>, Inbox, tartan_rpc::Serving) {
     let parts = Parts {
         services: tartan_decide::ServiceSettings::default(),
         swept_file: None,
+        busy_ports_file: None,
         identity: Identity {
             id,
             name: "n1".parse().unwrap(),

@@ -72,6 +72,21 @@ pub fn table(options: &Options) -> Table {
     Table { id: TABLE, sets: all_sets, chains }
 }
 
+/// Returns rules that each match the packets of one kind of translated connection.
+pub(crate) fn translated() -> impl Iterator<Item = Rule> {
+    let hosts =
+        Family::ALL.into_iter().flat_map(|it| [Host::Address(Cidr::everything(it).first()), Host::Node(it)]);
+    hosts.map(|host| {
+        let rules = FrontendRules {
+            host,
+            family: host.family(),
+            sets: FrontendSets::of(host),
+            options: &Options::default(),
+        };
+        vec![Statement::IsDnat, is_family(rules.family), rules.sets.known.contains(rules.original_key())]
+    })
+}
+
 /// Matches an address against a set whose elements are paired with themselves.
 fn is_in(set: &ByFamily, field: fn(Family) -> Field, family: Family) -> Statement {
     set[family].contains([field(family); 2])

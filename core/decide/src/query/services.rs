@@ -72,18 +72,28 @@ fn accepting<'a>(world: &World, service: &Service, nodes: &'a [Node]) -> impl It
     })
 }
 
-/// Returns a Service's `healthCheckNodePort` and the number of its ready endpoints on this node.
-pub fn health_check(world: &World, name: &ObjectName) -> Option<(u16, usize)> {
+/// Returns a Service's `healthCheckNodePort` with the number of its ready endpoints on this node. A dual-stack Service has one
+/// for each family. Another answers in both, because a load balancer may check an IPv6 Service by IPv4.
+pub fn health_checks(world: &World, name: &ObjectName) -> Vec<((u16, Option<Family>), usize)> {
     let catalog = world.services.proxy().catalog();
-    let service = catalog.service(name).filter(|it| !it.has_other_proxy && it.spec.is_externally_local())?;
-    let port =
-        service.spec.health_check_node_port.filter(|port| *port != 0 && world.services.table().is_some())?;
+    let service = catalog.service(name).filter(|it| !it.has_other_proxy && it.spec.is_externally_local());
+    let port = service.and_then(|it| it.spec.health_check_node_port).filter(|port| *port != 0);
+    let Some((service, port)) = service.zip(port).filter(|_| world.services.table().is_some()) else {
+        return Vec::new();
+    };
     let local = catalog.endpoints(name).filter(|it| {
         it.readiness == Readiness::Ready && it.node.as_deref() == Some(world.local.name().as_str())
     });
     let addresses: BTreeSet<IpAddr> = local.map(|endpoint| endpoint.address).collect();
     let count = |family| addresses.iter().filter(|address| Family::of(**address) == family).count();
-    Some((port, count(Family::Ipv4).max(count(Family::Ipv6))))
+    service
+        .spec
+        .addresses
+        .iter()
+        .copied()
+        .map(Family::of)
+        .map(|family| ((port, (service.spec.addresses.len() > 1).then_some(family)), count(family)))
+        .collect()
 }
 
 /// Lists all Services. `holders` returns who answers for an address, or `None` if this node takes no part in its election.
@@ -201,6 +211,7 @@ pub fn complete_services(world: &World, objects: &mut [stored::Service], now_ms:
                 .any(|(got, wanted)| got.node_port == 0 && wanted.node_port != 0);
             let is_dual = object.spec.ip_family_policy.as_deref() == Some("RequireDualStack");
             lost_port
+                || service.spec.external_ips != object.spec.external_ips
                 || object.spec.addresses.iter().any(|wanted| !service.spec.addresses.contains(wanted))
                 || service.spec.addresses.len() < object.spec.ip_families.len().max(1 + usize::from(is_dual))
         };

@@ -179,6 +179,21 @@ fn define(world: &World, members: &[Member<'_>], proposed: &[stored::Service]) -
     let nodes: Vec<Node> =
         if all.is_empty() { Vec::new() } else { world.peers.with_local(&world.local).collect() };
     let of_nodes = || nodes.iter().flat_map(Node::all_addresses);
+    for service in &mut all {
+        let is_of_node = |text: &mut String| {
+            text.parse().is_ok_and(|address: std::net::IpAddr| of_nodes().any(|it| it == address))
+        };
+        let problem = |address| {
+            format!("the external IP {address} is not served, because it belongs to a node; use a node port")
+        };
+        derived.problems.extend(
+            service
+                .spec
+                .external_ips
+                .extract_if(.., is_of_node)
+                .map(|it| (service.name.to_string(), problem(it))),
+        );
+    }
     let occupied =
         world.networks.iter().flat_map(Network::ranges).chain(of_nodes().map(Cidr::host)).collect();
     let problems =

@@ -85,8 +85,21 @@ pub(super) fn shared(world: &World) -> Shared {
     // A range that overlaps this node's subnets must not cut the node off from its neighbors.
     let subnets = world.local.uplink_addresses().map(InterfaceAddress::network);
     let in_use: Vec<Cidr> = subnets.chain(pod_ranges.iter().copied()).collect();
-    let service_ranges =
-        Cidr::aggregate(service_ranges(world).into_iter().flat_map(|range| without(range, &in_use)));
+    // Outside Kubernetes, nobody may have chosen the ranges, so the host may reach other machines in them.
+    let claimed = if world.workloads.reports_own_pods() {
+        service_ranges(world)
+    } else {
+        world
+            .services
+            .proxy
+            .catalog()
+            .services()
+            .flat_map(|it| &it.spec.addresses)
+            .copied()
+            .map(Cidr::host)
+            .collect()
+    };
+    let service_ranges = Cidr::aggregate(claimed.into_iter().flat_map(|range| without(range, &in_use)));
     let loopback =
         Cidr::containing(Ipv4Addr::LOCALHOST.into(), 8).filter(|_| world.workloads.reports_own_pods());
     let by_default = || {

@@ -143,6 +143,15 @@ fn a_host_keeps_its_ports_and_has_no_table_without_services() {
     listener.set_nonblocking(true).unwrap();
     wait_until("the host's program gets the connection", TIMEOUT, || listener.accept().is_ok());
     drop((client, listener));
+    // The program can start again, also after the agent has.
+    lab.lab(&["fault", "add", "kill", "n3"]).ok();
+    lab.lab(&["fault", "clear"]).ok();
+    wait_for_condition(&lab, "n3", "ServiceNotServed");
+    wait_for_pods(&lab, "wire", node_ports("n3")[0], &["refused"]);
+    drop(inside(&lab.netns("n3"), || TcpListener::bind(("::", NODE_PORT)).unwrap()));
+    lab.verb("n1", &["delete", "service", "web"]).ok();
+    wait_until("the table is gone", TIMEOUT, || !has_table(&lab, "n3"));
+    add_web(&lab, &json!({"type": "NodePort"}));
     wait_until("the conflict has ended", TIMEOUT, || condition(&lab, "n3", "ServiceNotServed").is_none());
     wait_for_pods(&lab, "wire", node_ports("n3")[0], &["web1", "web2"]);
     assert!(inside(&lab.netns("n3"), || TcpListener::bind(("0.0.0.0", NODE_PORT))).is_err());

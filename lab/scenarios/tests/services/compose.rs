@@ -34,7 +34,7 @@ networks:
 }
 
 fn service(host: &Host) -> Value {
-    host.ask("services")[0].take()
+    host.ask("services")[0].clone()
 }
 
 #[track_caller]
@@ -74,8 +74,8 @@ fn replicas_on_two_of_three_hosts_are_replaced_without_a_failed_request() {
         wait_for_pages(host, *target, &["n1-old", "n2-old"]);
     }
     for (host, from) in [(n3, "client"), (n1, "app-web-1")] {
+        host.assert_finds(from, "shop.tartan", &addresses);
         for name in ["shop", "shop.tartan"] {
-            host.assert_finds(from, name, &addresses);
             let pages = host.run(&format!(
                 "docker exec {from} sh -c 'for i in 1 2 3 4 5 6; do wget -qO- http://{name}/ || exit; done'"
             ));

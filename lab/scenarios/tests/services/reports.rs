@@ -58,6 +58,7 @@ fn a_service_that_asks_for_something_taken_is_refused() {
         (json!({"type": "NodePort"}), "default/web"),
         (json!({"clusterIPs": [web.cluster[0].ip()]}), "default/web"),
         (json!({"clusterIPs": ["172.30.0.2"]}), "172.30.0.2"),
+        (json!({"externalIPs": ["172.30.0.2"]}), "172.30.0.2"),
     ] {
         std::fs::write(&file, object("second", &more)).unwrap();
         let run = lab.verb("n2", &["apply", "-f", file.to_str().unwrap()]);

@@ -113,3 +113,24 @@ fn policies_see_the_client_and_the_endpoint() {
         }
     }
 }
+
+#[test]
+fn connections_that_enter_and_leave_by_the_uplink_pass_dockers_firewall() {
+    let lab = up("--preset calico");
+    for family in ["ip", "ip6"] {
+        let table = format!(
+            "table {family} filter {{ chain DOCKER-USER {{ }}; \
+             chain FORWARD {{ type filter hook forward priority 0; policy drop; jump DOCKER-USER; }}; }}"
+        );
+        lab.on_node("n3", &["nft", &table]);
+    }
+    let web = add_web(&lab, &json!({"type": "NodePort"}));
+    node_ports("n3").into_iter().for_each(|target| wait_for_pods(&lab, "wire", target, BOTH));
+
+    // Other addresses in the range of Services stay reachable.
+    let neighbor =
+        SocketAddr::new(tartan_model::Cidr::containing(web.cluster[0].ip(), 16).unwrap().first(), 80);
+    let add = ["-n", &lab.netns_name("wire"), "address", "add", &neighbor.ip().to_string(), "dev", "lo"];
+    run_command(Command::new("ip").args(add)).ok();
+    wait_for_pods(&lab, "n3", neighbor, &["refused"]);
+}

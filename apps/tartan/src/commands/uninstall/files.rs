@@ -24,7 +24,7 @@ const MAX_CONFIG: u64 = 1 << 20;
 /// How often a folder is emptied that others write to.
 const TRIES: usize = 10;
 /// What the agent keeps in its state folder, beside databases.
-const STATE: [&str; 26] = [
+const STATE: [&str; 28] = [
     "docker-resolvers",
     "docker-resolvers.new",
     "node.json",
@@ -36,6 +36,8 @@ const STATE: [&str; 26] = [
     "sysctls.json",
     "sysctls.json.new",
     "sysctls.new",
+    "busy-ports.json",
+    "busy-ports.json.new",
     "api-servers",
     "api-servers.new",
     "api-server-of-kubelet",

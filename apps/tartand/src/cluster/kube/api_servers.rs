@@ -12,6 +12,8 @@ pub(super) struct ApiServers {
     /// Every address seen since the agent started. None is ever removed: a server that stops withdraws its address, but
     /// must be reachable when it starts again.
     addresses: BTreeSet<SocketAddr>,
+    /// The addresses in the latest slice. The file lists them first.
+    current: BTreeSet<SocketAddr>,
     /// The networks that have Services. The addresses are saved while there is one.
     networks: BTreeSet<String>,
     pub(super) file: Option<PathBuf>,
@@ -22,7 +24,8 @@ impl ApiServers {
     pub(super) fn take(&mut self, endpoints: Option<&EndpointSlice>) -> Option<BTreeSet<SocketAddr>> {
         let before = self.addresses.len();
         let found = endpoints.into_iter().flat_map(EndpointSlice::backends);
-        self.addresses.extend(found.filter_map(|it| Some(SocketAddr::new(it.address, it.port?))));
+        self.current = found.filter_map(|it| Some(SocketAddr::new(it.address, it.port?))).collect();
+        self.addresses.extend(&self.current);
         (self.addresses.len() > before).then(|| self.addresses.clone()).inspect(|_| self.save())
     }
 
@@ -40,7 +43,12 @@ impl ApiServers {
         else {
             return;
         };
-        let lines: Vec<String> = self.addresses.iter().map(ToString::to_string).collect();
+        let lines: Vec<String> = self
+            .current
+            .iter()
+            .chain(self.addresses.difference(&self.current))
+            .map(ToString::to_string)
+            .collect();
         if let Err(error) = tartan_files::replace(file, lines.join("\n").as_bytes(), 0o644) {
             warn!("cannot save the addresses of the API servers in {}: {error}", file.display());
         }

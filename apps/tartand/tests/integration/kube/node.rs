@@ -68,6 +68,7 @@ impl TestNode {
         let parts = Parts {
             services: tartan_decide::ServiceSettings::default(),
             swept_file: None,
+            busy_ports_file: None,
             identity: identity.clone(),
             uplink,
             labels: BTreeMap::new(),

@@ -1,6 +1,7 @@
 //! Decides which observations are the same, and which differences the guide lists.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 use tartan_kubernetes::ProxyMode;
 use tartan_scenarios::calls::{Answer, TIMEOUT};
@@ -18,11 +19,31 @@ fn deliberate(
 ) -> Option<&'static str> {
     let is = |observation: &Observation, answer: Answer| *observation == [answer].into();
     let is_iptables = mode == ProxyMode::Iptables;
+    let has_sources = question.case.spec["loadBalancerSourceRanges"][0].is_string();
     match question.frontend {
         Frontend::OtherPort if is_iptables && is(theirs, Answer::Silent) && is(ours, Answer::Refused) => {
             Some("Other ports of a cluster IP")
         }
         Frontend::Loopback if is_iptables && is(ours, Answer::Refused) => Some("Node ports on 127.0.0.1"),
+        Frontend::LoadBalancer
+            if is_iptables && has_sources && is(theirs, Answer::Refused) && is(ours, Answer::Silent) =>
+        {
+            Some("Clients outside the source ranges of a Service without endpoints")
+        }
+        Frontend::HealthCheck if question.case.spec["ipFamilyPolicy"] == "RequireDualStack" => {
+            // Node number N has the addresses 172.30.0.N and fd00:30::N.
+            let text = question.target.ip().to_string();
+            let other = text
+                .strip_prefix("fd00:30::")
+                .map_or_else(|| text.replace("172.30.0.", "fd00:30::"), |last| format!("172.30.0.{last}"));
+            let in_other_family = Question {
+                target: SocketAddr::new(other.parse().unwrap(), question.target.port()),
+                ..*question
+            };
+            let is_same =
+                in_other_family.ask(TIMEOUT).iter().map(Answer::pod).eq(theirs.iter().map(Answer::pod));
+            is_same.then_some("`healthCheckNodePort` of a dual-stack Service")
+        }
         _ => None,
     }
 }
@@ -51,9 +72,7 @@ impl Report {
         // With session affinity, each proxy chooses one of the endpoints that the same Service has without it.
         let is_same = |index: usize, ours: &Observation| {
             *ours == expected[index]
-                || questions[index].case.is_sticky()
-                    && ours.len() == expected[index].len()
-                    && ours.is_subset(of_twin(index))
+                || questions[index].case.is_sticky() && ours.len() == 1 && ours.is_subset(of_twin(index))
         };
         let explain =
             |index: usize, ours: &Observation| deliberate(mode, &questions[index], &expected[index], ours);

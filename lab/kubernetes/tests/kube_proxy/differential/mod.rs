@@ -9,7 +9,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 use tartan_kubernetes::{Families, Options, ProxyMode, RunningPod, feed, run};
-use tartan_scenarios::wait_until;
+use tartan_scenarios::{inside, wait_until};
 
 use crate::common::{PATIENCE, Restore, Shared, ask};
 use crate::switch::{Traffic, go_back, outside, take_over};
@@ -21,20 +21,20 @@ const PODS: [&str; 6] = ["a1@n1", "b1@n1", "a2@n2", "b2@n2", "client1@n1", "clie
 const ZONES: [(&str, &str); 3] = [("control", "north"), ("n1", "north"), ("n2", "south")];
 /// Clients outside reach cluster IPs and LoadBalancer addresses through `n1`, and external IPs through `n2`.
 const ROUTES: [&str; 6] = [
-    "10.96.0.0/16 via 172.30.0.1",
-    "fd00:10:96::/112 via fd00:30::1",
-    "198.18.0.0/16 via 172.30.0.1",
-    "2001:db8:18::/64 via fd00:30::1",
-    "198.19.0.0/16 via 172.30.0.2",
-    "2001:db8:19::/64 via fd00:30::2",
+    "10.96.0.0/16 via 172.30.0.2",
+    "fd00:10:96::/112 via fd00:30::2",
+    "198.18.0.0/16 via 172.30.0.2",
+    "2001:db8:18::/64 via fd00:30::2",
+    "198.19.0.0/16 via 172.30.0.3",
+    "2001:db8:19::/64 via fd00:30::3",
 ];
 /// The kernel limits the rate of ICMP errors, which would turn refusals into timeouts.
-const UNLIMITED_ICMP: &str = "net.ipv4.icmp_ratemask=0 net.ipv6.icmp.ratelimit=0 net.ipv6.icmp.ratemask=0";
+const UNLIMITED_ICMP: [&str; 2] = ["ipv4/icmp_ratemask", "ipv6/icmp/ratemask"];
 
 #[test]
 fn kube_proxy_is_replaced_without_a_difference_or_a_broken_connection() {
     let Some(cluster) = Shared::find() else { return };
-    compare(&cluster, 2);
+    compare(&cluster, 4);
 }
 
 #[test]
@@ -70,7 +70,6 @@ fn compare(cluster: &Shared, seeds: u16) {
     let namespace = cluster.namespace(NAMESPACE);
     for (node, zone) in ZONES {
         cluster.ok(&["label", "node", node, "--overwrite", &format!("topology.kubernetes.io/zone={zone}")]);
-        in_netns(cluster, node, &format!("sysctl -qw {UNLIMITED_ICMP}"));
     }
     ROUTES.iter().for_each(|route| in_netns(cluster, "wire", &format!("ip route add {route}")));
     let _restore = Restore(|| {
@@ -80,6 +79,13 @@ fn compare(cluster: &Shared, seeds: u16) {
     pods.iter().for_each(|pod| pod.answer().unwrap());
     let cases: Vec<Case> = (0..seeds).flat_map(|seed| generate::cases(seed, &pods[..4])).collect();
     let places = places(cluster, &pods);
+    for netns in pods.iter().map(|pod| &pod.netns).chain(places.iter().map(|place| &place.netns)) {
+        inside(netns, || {
+            UNLIMITED_ICMP
+                .iter()
+                .for_each(|name| std::fs::write(format!("/proc/sys/net/{name}"), "0").unwrap())
+        });
+    }
     let (stored, mut traffic) =
         (create(cluster, &cases, &pods[0]), Traffic::new(cluster, &pods[4], &pods[2]));
     let nodes: Vec<_> =

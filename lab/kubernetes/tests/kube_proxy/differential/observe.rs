@@ -7,19 +7,20 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tartan_model::Protocol;
-use tartan_scenarios::calls::{Answer, TIMEOUT, call, get};
+use tartan_scenarios::calls::{Answer, call, get};
 use tartan_scenarios::{Chance, inside};
 
 use super::generate::Case;
 
 const QUESTIONS_PER_SERVICE: usize = 24;
-const THREADS: usize = 48;
-/// The timeout in the first round. A difference is checked again with a longer one.
-const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
+const THREADS: usize = 96;
+/// The timeout in the first round. It includes one retransmission, because TCP ignores an ICMP error that arrives while `connect`
+/// still runs (net/ipv4/tcp_ipv4.c, `tcp_v4_err`). A difference is checked again with a longer timeout.
+const SHORT_TIMEOUT: Duration = Duration::from_millis(1400);
 
 #[derive(Clone)]
 pub(super) struct Place {
@@ -42,6 +43,7 @@ pub(super) enum Frontend {
     HealthCheck,
 }
 
+#[derive(Clone, Copy)]
 pub(super) struct Question<'a> {
     pub(super) case: &'a Case,
     pub(super) from: &'a Place,
@@ -112,16 +114,23 @@ impl Question<'_> {
             if self.frontend == Frontend::HealthCheck {
                 return [self.check_health()].into();
             }
+            // The first connections of a client can race for its affinity.
+            if self.case.is_sticky() {
+                call(self.protocol, self.target, timeout / 4);
+            }
             let (mut seen, mut repeats) = (Observation::new(), 0);
             // Several of the four endpoints can refuse.
             while repeats < 8 + 16 * if seen.contains(&Answer::Refused) { 3 } else { seen.len() } {
+                let start = Instant::now();
                 let mut answer = call(self.protocol, self.target, timeout);
-                if answer == Answer::Silent && timeout < TIMEOUT {
-                    answer =
-                        call(self.protocol, self.target, if seen.is_empty() { timeout } else { TIMEOUT });
+                if answer == Answer::Silent && (self.protocol == Protocol::Udp || !seen.is_empty()) {
+                    answer = call(self.protocol, self.target, timeout);
                 }
+                // Only a rule refuses TCP by ICMP, and it does so for every connection.
+                let is_slow_refusal =
+                    seen.is_empty() && answer == Answer::Refused && start.elapsed() >= Duration::from_secs(1);
                 repeats = if seen.insert(answer) { 0 } else { repeats + 1 };
-                if seen.contains(&Answer::Silent) {
+                if seen.contains(&Answer::Silent) || is_slow_refusal && self.protocol == Protocol::Tcp {
                     break;
                 }
             }

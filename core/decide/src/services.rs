@@ -64,7 +64,6 @@ pub(crate) struct Exposed {
 #[derive(Debug, Clone, Default)]
 struct Stale {
     site: bool,
-    local_pods: bool,
     definitions: bool,
 }
 
@@ -175,11 +174,14 @@ impl Services {
             !matches!(update, Update::PathState(..) | Update::Services(_) | Update::Policy(..));
     }
 
-    /// Notes the scopes that another part of the World has made dirty.
-    pub(crate) fn note_effects(&mut self, effects: &Effects) {
+    /// Notes the scopes that another part of the World has made dirty, and adds the one that lists local pods.
+    pub(crate) fn note_effects(&mut self, mut effects: Effects) -> Effects {
         self.stale.site |= effects.dirty.contains(&Scope::Node)
             || mem::take(&mut self.is_node_update) && !effects.dirty.is_empty();
-        self.stale.local_pods |= effects.dirty.iter().any(|scope| matches!(scope, Scope::Endpoint(_)));
+        if self.table.is_some() && effects.dirty.iter().any(|scope| matches!(scope, Scope::Endpoint(_))) {
+            effects.dirty.insert(Scope::Services);
+        }
+        effects
     }
 
     fn expose(&mut self, name: &ObjectName) -> bool {
@@ -211,7 +213,7 @@ pub(crate) fn finish_batch(world: &mut World) -> BTreeSet<Scope> {
     let is_empty = world.services.proxy.catalog().services().next().is_none()
         && world.services.derived == Derived::default();
     let may_be_idle = !is_wanted && is_empty && world.services.table.is_none();
-    let Stale { site, local_pods, definitions } =
+    let Stale { site, definitions } =
         if may_be_idle { Stale::default() } else { mem::take(&mut world.services.stale) };
     if site {
         let site = site::site(world);
@@ -251,7 +253,6 @@ pub(crate) fn finish_batch(world: &mut World) -> BTreeSet<Scope> {
     if table.is_some() != services.table.is_some() {
         dirty.extend(services.scopes());
     }
-    dirty.extend((local_pods && table.is_some()).then_some(Scope::Services));
     dirty.extend((mem::replace(&mut services.table, table) != services.table).then_some(Scope::Node));
     dirty
 }

@@ -56,14 +56,14 @@ impl World {
     /// Only [`Update::Attach`] can be refused. The World is unchanged in that case.
     pub fn apply(&mut self, update: Update) -> Result<Effects, Refused> {
         self.services.note_update(&update);
-        apply::dispatch(self, update).inspect(|effects| self.services.note_effects(effects))
+        apply::dispatch(self, update).map(|effects| self.services.note_effects(effects))
     }
 
     /// Ends a batch of updates: settles address loans, recompiles policies, and begins a new epoch if a verdict may have changed.
     pub fn finish_batch(&mut self) -> Effects {
         let loans = dirty(borrowing::settle(self));
         let policy = self.update_policy(PolicyState::finish_batch);
-        self.services.note_effects(&loans);
+        let loans = self.services.note_effects(loans);
         let services = dirty(services::finish_batch(self));
         loans.and(policy).and(services).and(dirty(older_agents::update_warnings(self).then_some(Scope::Node)))
     }

@@ -196,7 +196,19 @@ impl ServiceSpec {
         let distinct: BTreeSet<(Protocol, u16)> =
             self.ports.iter().map(|port| (port.protocol, port.port)).collect();
         let is_external = self.is_load_balancer() || self.kind.as_deref() == Some("NodePort");
+        let node_ports = Vec::from_iter(
+            self.ports.iter().filter(|it| it.node_port != 0).map(|it| (it.protocol, it.node_port)),
+        );
         let rules = [
+            (
+                is_external && self.is_headless(),
+                "a Service with clusterIP: None cannot have the type NodePort or LoadBalancer",
+            ),
+            (self.ports.iter().any(|port| port.port == 0), "each entry of spec.ports needs a port"),
+            (
+                BTreeSet::from_iter(&node_ports).len() < node_ports.len(),
+                "spec.ports has the same nodePort and protocol twice",
+            ),
             (self.ports.is_empty() && !self.is_headless(), "spec.ports is empty; list the Service's ports"),
             (distinct.len() < self.ports.len(), "spec.ports has the same port and protocol twice"),
             (
@@ -216,7 +228,10 @@ impl ServiceSpec {
                 in_list("ipFamilies", &self.ip_families, "IPv4 or IPv6", |it| ["IPv4", "IPv6"].contains(&it))
             })
             .or_else(|| {
-                in_list("externalIPs", &self.external_ips, "an IP address", |it| it.parse::<IpAddr>().is_ok())
+                in_list("externalIPs", &self.external_ips, "an address of other hosts", |it| {
+                    it.parse::<IpAddr>()
+                        .is_ok_and(|it| !it.is_loopback() && !it.is_unspecified() && !it.is_multicast())
+                })
             })
             .or_else(|| {
                 in_list("loadBalancerSourceRanges", &self.load_balancer_source_ranges, "a CIDR", |it| {
@@ -289,6 +304,19 @@ impl From<ServicePort> for WrittenPort {
 }
 
 impl Checked for Service {}
+
+/// Returns the keys below one key of `spec`, or that key itself, that Kubernetes does not define either.
+pub(crate) fn unknown_keys<'a>(key: &'a str, value: &'a serde_json::Value) -> Vec<&'a str> {
+    const OF_SPEC: &str = "allocateLoadBalancerNodePorts clusterIP clusterIPs externalIPs externalName externalTrafficPolicy \
+        healthCheckNodePort internalTrafficPolicy ipFamilies ipFamilyPolicy loadBalancerClass loadBalancerIP loadBalancerSourceRanges \
+        ports publishNotReadyAddresses selector sessionAffinity sessionAffinityConfig topologyKeys trafficDistribution type";
+    const OF_PORT: &str = "appProtocol name nodePort port protocol targetPort";
+    let lacks = |known: &str, key: &str| known.split(' ').all(|it| it != key);
+    let ports = value.as_array().filter(|_| key == "ports").into_iter().flatten();
+    let of_ports =
+        ports.filter_map(serde_json::Value::as_object).flat_map(|port| port.keys()).map(String::as_str);
+    of_ports.filter(|key| lacks(OF_PORT, key)).chain(lacks(OF_SPEC, key).then_some(key)).collect()
+}
 
 #[cfg(test)]
 mod tests {

@@ -93,6 +93,8 @@ pub struct Election {
     /// The time of the first request that no acceptable holder has answered.
     unanswered_since: Option<Duration>,
     conflict_since: Option<Duration>,
+    /// Since when only hosts that are not known nodes have answered.
+    foreign_since: Option<Duration>,
     leaving_since: Option<Duration>,
     announced_at: Option<Duration>,
     announces_until: Duration,
@@ -112,6 +114,7 @@ impl Election {
             requests: 0,
             unanswered_since: None,
             conflict_since: None,
+            foreign_since: None,
             leaving_since: None,
             announced_at: None,
             announces_until: now,
@@ -133,9 +136,15 @@ impl Election {
         now >= self.settled_at + REPORT_DELAY
     }
 
+    /// Returns true if a host that is not a node has had the address for a while.
+    pub fn is_foreign(&self, now: Duration) -> bool {
+        !self.is_holder && self.foreign_since.is_some_and(|since| now >= since + REPORT_DELAY)
+    }
+
     /// Records that another host has answered for the address or announced it. `node` is its name, if it is a known node.
     pub fn heard(&mut self, mac: Mac, node: Option<&str>, now: Duration) {
         self.others.insert(mac, 0);
+        self.foreign_since = self.foreign_since.or(Some(now)).filter(|_| node.is_none());
         let (own, theirs) = (self.ballot.rank(&self.ballot.own), node.map(|node| self.ballot.rank(node)));
         // A node that is no longer a candidate cannot serve the address, so its answers do not count.
         let is_acceptable = theirs != Some(None);
@@ -204,7 +213,7 @@ impl Election {
         self.others.retain(|_, misses| *misses < MAX_MISSES);
         self.others.values_mut().for_each(|misses| *misses += 1);
         if self.others.is_empty() {
-            self.conflict_since = None;
+            (self.conflict_since, self.foreign_since) = (None, None);
         }
         // A node that becomes a candidate later must still wait for its turn.
         self.unanswered_since = turn.and(self.unanswered_since.or(Some(now)));

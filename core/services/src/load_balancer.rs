@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use tartan_model::{Cidr, Family};
+use tartan_model::{Cidr, Family, ObjectName};
 use tartan_objects::calico::{AssignmentMode, IpPoolSpec};
 use thiserror::Error;
 
@@ -30,6 +30,9 @@ pub struct Settings {
     pub node_addresses: BTreeSet<IpAddr>,
     /// True if only Services with the [`CLASS`], a Calico annotation or `spec.loadBalancerIP` get an address.
     pub only_on_request: bool,
+    /// Outside Kubernetes, the Services that are about to be stored. No address is chosen for the others, because nothing
+    /// would keep it from changing.
+    pub being_stored: Option<BTreeSet<ObjectName>>,
 }
 
 /// The reason why a Service lacks an address.
@@ -51,6 +54,8 @@ pub enum Problem {
     NoPool(Family),
     #[error("the {0} IPPools for this Service have no free address; add a pool")]
     Exhausted(Family),
+    #[error("it has no {0} LoadBalancer address yet; apply the Service again")]
+    NotStored(Family),
 }
 
 /// The desired addresses of one Service.
@@ -104,7 +109,9 @@ impl Settings {
         let asks = keys.any(|key| service.annotation(key).is_some());
         let is_wanted = !self.only_on_request || requested_address(service).is_some();
         // An address outside the pools means that another controller, such as a cloud provider's, was faster.
-        let is_foreign = |ingress: Option<IpAddr>| ingress.is_none_or(|it| !self.contains(it));
+        let is_foreign = |ingress: Option<IpAddr>| {
+            self.being_stored.is_none() && ingress.is_none_or(|it| !self.contains(it))
+        };
         service.spec.is_load_balancer()
             && match service.spec.load_balancer_class.as_deref() {
                 Some(class) => class == CLASS,
@@ -276,7 +283,12 @@ pub fn plan<'a>(
         let nothing = BTreeSet::new();
         let taken =
             if matches!(&request, Request::Address(address) if is_own(address)) { &nothing } else { &used };
+        let may_choose =
+            settings.being_stored.as_ref().is_none_or(|all| all.contains(&assignment.service.name));
         match settings.choose(&request, family, labels, taken) {
+            Ok(_) if !may_choose && !matches!(request, Request::Address(_)) => {
+                assignment.problems.push(Problem::NotStored(family));
+            }
             Ok(address) => {
                 used.insert(address);
                 assigned.insert(address);

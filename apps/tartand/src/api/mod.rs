@@ -9,6 +9,7 @@ mod observer;
 mod outages;
 mod test_packet;
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -392,13 +393,38 @@ impl SocketApi {
         self.answer(Needs::NOTHING, move |view| Ok(view.password_test(&found)))
     }
 
-    fn apply(&self, mut objects: Vec<Object>) -> Result<Vec<Applied>, Failure> {
+    fn apply(&self, objects: Vec<Object>) -> Result<Vec<Applied>, Failure> {
         let proposal = NetworkProposal::new(&objects)?;
         if !proposal.is_empty() {
             self.answer(Needs::NOTHING, move |view| {
                 proposal.conflict(view).map(invalid).map_or(Ok(()), Err)
             })?;
         }
+        // Nothing is stored if a Service is refused.
+        self.complete_services(&mut objects.clone())?;
+        // The addresses of Services depend on networks and pools, so those are stored first.
+        let is_service = |object: &Object| matches!(object, Object::Policy(PolicyObject::Service(_)));
+        let has_pools = objects.iter().any(|object| object.kind() == ObjectKind::IpPool);
+        let (services, others): (Vec<_>, Vec<_>) =
+            objects.into_iter().enumerate().partition(|(_, it)| is_service(it));
+        let mut rows: BTreeMap<usize, Applied> = BTreeMap::new();
+        for (positions, objects) in
+            [others, services].map(|all| all.into_iter().unzip::<_, _, Vec<_>, Vec<_>>())
+        {
+            rows.extend(positions.into_iter().zip(self.store(objects)?));
+        }
+        if has_pools {
+            for service in
+                self.answer(Needs::NOTHING, |view| Ok(query::waiting_services(view.state.world())))?
+            {
+                // `status` reports a Service that still lacks an address.
+                self.store(vec![Object::Policy(PolicyObject::Service(service))]).ok();
+            }
+        }
+        Ok(rows.into_values().collect())
+    }
+
+    fn store(&self, mut objects: Vec<Object>) -> Result<Vec<Applied>, Failure> {
         self.complete_services(&mut objects)?;
         let apply = |object: &mut Object| {
             self.complete(object)?;

@@ -40,7 +40,7 @@ impl View<'_> {
         let unserved = || {
             failure(
                 FailureCode::NotFound,
-                format!("Service {service} has no ready pod for this connection: {reason}"),
+                format!("Service {service} has no ready pod for this client and port: {reason}"),
             )
         };
         explained.map_err(invalid)?.ok_or_else(unserved)

@@ -124,6 +124,8 @@ impl Announcer {
             if outcome.holders.len() > 1 {
                 let holders = Names::of(&outcome.holders);
                 out.add(Code::LoadBalancerAnsweredTwice, format!("several hosts answer for {subject}: {holders}; if one is not a node, give it another address"));
+            } else if let [host] = outcome.holders.as_slice() {
+                out.add(Code::LoadBalancerNotAnswered, format!("no node answers for {subject}, because the host {host} has it; remove that address from the IPPool, and apply the Service again"));
             } else if outcome.has_candidates {
                 out.add(Code::LoadBalancerNotAnswered, format!("nobody answers for {subject}; check this node's link, and the agents of the other nodes"));
             } else {
@@ -285,7 +287,7 @@ impl Elections {
                 .chain(own.filter(|_| election.is_holder()).cloned())
                 .collect();
             let (is_unsettled, has_candidates) =
-                (election.is_unsettled(now), election.ballot.has_candidates());
+                (election.is_unsettled(now) || election.is_foreign(now), election.ballot.has_candidates());
             (*address, Outcome { holders, is_holder: election.is_holder(), is_unsettled, has_candidates })
         };
         self.elections.iter().map(outcome).collect()

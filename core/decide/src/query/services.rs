@@ -13,7 +13,7 @@ use tartan_services::election::Ballot;
 use tartan_services::{Readiness, Service, targets};
 
 use crate::bgp::services::{is_excluded, ranges};
-use crate::services::definitions::{preview, time_of};
+use crate::services::definitions::{preview, stored_services, time_of};
 use crate::services::has_services;
 use crate::services::site::on_link;
 use crate::{World, bgp};
@@ -188,6 +188,8 @@ pub fn complete_services(world: &World, objects: &mut [stored::Service], now_ms:
     }
     for (object, created) in objects.iter_mut().zip(now_ms..).filter(|(it, _)| !it.spec.selector.is_empty()) {
         let name = object.metadata.object_name();
+        // A copy of another Service must not inherit its age.
+        object.metadata.annotations.created = None;
         if let Some(PolicyObject::Service(old)) =
             world.policy.object(PolicyObjectKind::Service, &name).map(Arc::as_ref)
         {
@@ -197,6 +199,18 @@ pub fn complete_services(world: &World, objects: &mut [stored::Service], now_ms:
         object.metadata.annotations.created.get_or_insert_with(|| time_of(declared.unwrap_or(created)));
     }
     let (services, derived) = preview(world, objects);
+    let proposed: BTreeSet<ObjectName> = objects.iter().map(|it| it.metadata.object_name()).collect();
+    for after in services.iter().filter(|it| !proposed.contains(&it.name)) {
+        let (before, kept) = (world.services.proxy().catalog().service(&after.name), after.frontends());
+        if let Some(lost) =
+            before.iter().flat_map(|it| it.frontends().into_keys()).find(|it| !kept.contains_key(it))
+        {
+            return Err(format!(
+                "{lost} belongs to Service {}; choose another address or port, or change that Service first",
+                after.name
+            ));
+        }
+    }
     for object in objects {
         let name = object.metadata.object_name();
         let service = services.iter().find(|service| service.name == name);
@@ -226,6 +240,16 @@ pub fn complete_services(world: &World, objects: &mut [stored::Service], now_ms:
         }
     }
     Ok(())
+}
+
+/// Returns the stored Services that lack a LoadBalancer address.
+pub fn waiting_services(world: &World) -> Vec<stored::Service> {
+    let is_waiting = |it: &Service| it.spec.is_load_balancer() && it.ingress.len() < it.spec.addresses.len();
+    let catalog = world.services.proxy().catalog();
+    stored_services(world)
+        .filter(|it| catalog.service(&it.metadata.object_name()).is_some_and(is_waiting))
+        .cloned()
+        .collect()
 }
 
 fn keep_assigned(new: &mut stored::Service, old: &stored::Service) {

@@ -37,7 +37,7 @@ pub(crate) fn time_of(millis: u64) -> String {
         .to_string()
 }
 
-fn stored_services(world: &World) -> impl Iterator<Item = &stored::Service> {
+pub(crate) fn stored_services(world: &World) -> impl Iterator<Item = &stored::Service> {
     world.policy.rulebook().objects().filter_map(|object| match object.as_ref() {
         PolicyObject::Service(service) => Some(service),
         _ => None,
@@ -201,13 +201,14 @@ fn define(world: &World, members: &[Member<'_>], proposed: &[stored::Service]) -
     derived
         .problems
         .extend(problems.into_iter().map(|(name, problem)| (name.to_string(), problem.to_string())));
-    add_load_balancers(world, of_nodes(), &mut all, &mut derived);
+    add_load_balancers(world, of_nodes(), proposed, &mut all, &mut derived);
     (all, derived)
 }
 
 fn add_load_balancers(
     world: &World,
     nodes: impl Iterator<Item = std::net::IpAddr>,
+    proposed: &[stored::Service],
     all: &mut [Service],
     derived: &mut Derived,
 ) {
@@ -225,6 +226,7 @@ fn add_load_balancers(
             .map(|it| (it.metadata.name.to_string(), reserved(it)))
             .collect(),
         networks: world.networks.iter().map(|it| (it.name.to_string(), it.ranges().collect())).collect(),
+        being_stored: Some(proposed.iter().map(|it| it.metadata.object_name()).collect()),
         ..Settings::default()
     };
     settings.node_addresses = nodes.filter(|address| settings.contains(*address)).collect();
@@ -233,12 +235,24 @@ fn add_load_balancers(
     };
     let namespaces =
         world.workloads.namespaces().map(|(name, labels)| (name.to_string(), text(labels))).collect();
+    for service in
+        all.iter_mut().filter(|it| settings.being_stored.as_ref().is_some_and(|all| all.contains(&it.name)))
+    {
+        service.ingress.retain(|it| it.address.is_some_and(|address| settings.contains(address)));
+    }
     let mut assigned = BTreeMap::new();
     for assignment in plan(&settings, all, &namespaces) {
         let name = &assignment.service.name;
         derived
             .problems
             .extend(assignment.problems.iter().map(|problem| (name.to_string(), problem.to_string())));
+        let outside = assignment.addresses.values().filter(|address| !settings.contains(**address));
+        let problem = |address| {
+            format!(
+                "nobody announces {address}, because it is in no IPPool; apply the Service again to get another address"
+            )
+        };
+        derived.problems.extend(outside.map(|address| (name.to_string(), problem(address))));
         assigned.insert(name.clone(), assignment.addresses);
     }
     for service in all {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use proptest::prelude::*;
 use tartan_decide::{
     AddressRequest, Attach, Choice, Description, EgressRules, Loan, PeerEncryption, Reservation, Scope,
-    Update, World,
+    ServiceUpdate, Update, World,
 };
 use tartan_model::{
     AttachmentKey, Bandwidth, Cidr, Cipher, Container, Encryption, Family, HostPort, InterfaceAddress, Mac,
@@ -308,6 +308,8 @@ pub(crate) fn network_settings() -> impl Strategy<Value = &'static str> {
         Just("attachment: routed, paths: [direct, vxlan, sleeve], encryption: preferred"),
         Just("attachment: routed, paths: [sleeve], encryption: required"),
         Just("preset: canal"),
+        Just("preset: canal, services: true"),
+        Just("preset: weave, services: true"),
         Just("preset: canal, serviceMesh: true"),
         Just("preset: calico"),
         Just("preset: weave"),
@@ -462,6 +464,26 @@ pub(crate) fn policy_object_updates() -> impl Strategy<Value = Update> {
     })
 }
 
+/// Generates stored Services that compete for addresses and ports, and the other inputs that only Services have.
+fn service_updates() -> impl Strategy<Value = Update> {
+    const SPECS: [&str; 4] = [
+        "ports: [{port: 80}]",
+        "type: NodePort, sessionAffinity: ClientIP, ports: [{port: 80, nodePort: 8000}]",
+        "type: LoadBalancer, externalTrafficPolicy: Local, externalIPs: [192.0.2.9], ports: [{port: 80}]",
+        "clusterIP: 10.243.0.9, externalIPs: [192.0.2.9, 172.30.0.3], ports: [{port: 80}]",
+    ];
+    (0u8..8, 0..SPECS.len()).prop_map(|(kind, variant)| {
+        let (name, spec) = (kind % 2, SPECS[variant]);
+        let text = format!("{{apiVersion: v1, kind: Service, metadata: {{name: s{name}}}, spec: {{selector: {{app: x}}, {spec}}}}}");
+        let Object::Policy(object) = parse("test", &text).unwrap().remove(0) else { panic!() };
+        match kind {
+            0..6 => Update::PolicyObject(object.kind(), object.name(), (kind < 5).then(|| Arc::new(object))),
+            6 => Update::Services(ServiceUpdate::SilentPeers((2..5).take(variant).map(id).collect())),
+            _ => Update::Services(ServiceUpdate::BusyPorts([(Protocol::Tcp, 8000)].into_iter().take(variant).collect())),
+        }
+    })
+}
+
 pub(crate) fn published_endpoint(n: u8, at: usize, address: u8) -> PublishedEndpoint {
     PublishedEndpoint {
         pod: format!("default/p{n}").parse().unwrap(),
@@ -523,6 +545,7 @@ pub(crate) fn any_update() -> impl Strategy<Value = Update> {
             Update::Reserving(wanted.into_iter().map(reservation).collect())
         }),
         3 => endpoint_updates(),
+        3 => service_updates(),
         3 => path_updates(),
         1 => (2u8..5, prop::collection::btree_map(0u8..6, 0u8..4, 0..4)).prop_map(|(node, all)| {
             let endpoint = |(n, address): (u8, u8)| (key(n), published_endpoint(n, 0, address));

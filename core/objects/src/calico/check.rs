@@ -142,6 +142,7 @@ pub fn warnings(kind: ObjectKind, text: &str) -> Vec<Diagnostic> {
     match kind {
         ObjectKind::Policy(PolicyObjectKind::KubeControllersConfiguration) => templates(text),
         ObjectKind::Policy(PolicyObjectKind::FelixConfiguration) => felix_settings(text),
+        ObjectKind::Policy(PolicyObjectKind::Service) => service_keys(text),
         _ if unserved_keys(kind).is_empty() => Vec::new(),
         _ => KeyPositions::read(text).unserved(unserved_keys(kind), false).collect(),
     }
@@ -164,6 +165,19 @@ fn unserved_keys(kind: ObjectKind) -> &'static [UnsupportedKey] {
         ObjectKind::IpPool => IpPool::UNSUPPORTED,
         _ => &[],
     }
+}
+
+/// Returns a warning for each unknown key of a Service. A mistyped `loadBalancerSourceRanges` would admit every client.
+fn service_keys(text: &str) -> Vec<Diagnostic> {
+    let positions = KeyPositions::read(text);
+    let keys = positions.spec.iter().flatten();
+    let unknown = keys.flat_map(|(key, it)| {
+        crate::service::unknown_keys(key, &it.value).into_iter().map(move |found| (key, found))
+    });
+    let message = |key: &str| {
+        format!("{} is not a key of a Service, and has no effect; check its spelling", key.escape_debug())
+    };
+    unknown.map(|(key, found)| positions.remark(key, message(found))).collect()
 }
 
 /// Returns a warning for each FelixConfiguration setting that differs from Calico's default and has no effect.

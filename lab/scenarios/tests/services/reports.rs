@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use tartan_scenarios::policies::apply;
 use tartan_scenarios::wait_until;
 
-use crate::testbed::{TIMEOUT, add_web, node_ports, object, row, up, wait_for_pods};
+use crate::testbed::{TIMEOUT, add_web, node_ports, object, row, up, wait_for_condition, wait_for_pods};
 
 #[test]
 fn explain_and_flows_follow_a_connection_through_its_service() {
@@ -64,5 +64,53 @@ fn a_service_that_asks_for_something_taken_is_refused() {
         let run = lab.verb("n2", &["apply", "-f", file.to_str().unwrap()]);
         assert!(run.code != 0 && run.stderr.contains(expected), "{more}: {run:?}");
     }
+    let apply_text = |text: &str| {
+        std::fs::write(&file, text).unwrap();
+        lab.verb("n1", &["apply", "-f", file.to_str().unwrap()])
+    };
+    let copy = lab
+        .verb("n1", &["get", "service", "web", "-o", "yaml"])
+        .ok()
+        .stdout
+        .replace("name: web", "name: second");
+    assert!(apply_text(&copy).stderr.contains("belongs to Service default/web"));
     assert_eq!(row(&lab, "n1", "second"), Value::Null);
+
+    let with_port = |name: &str, port: u16| {
+        object(name, &json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": port}]}))
+    };
+    apply(&lab, &with_port("younger", 8081));
+    assert!(apply_text(&with_port("web", 8081)).stderr.contains("belongs to Service default/younger"));
+    let mistyped = apply_text(&object(
+        "typo",
+        &json!({"loadBalancerSourceRange": [], "ports": [{"port": 80, "targetport": 81}]}),
+    ));
+    assert_eq!(mistyped.stderr.matches("is not a key of a Service").count(), 2, "{mistyped:?}");
+}
+
+#[test]
+fn load_balancer_addresses_stay_with_their_services() {
+    let lab = up("--preset flannel");
+    let service = |name: &str| {
+        object(
+            name,
+            &json!({"type": "LoadBalancer", "ipFamilyPolicy": "SingleStack", "ports": [{"port": 80}]}),
+        )
+    };
+    let pool = |range: &str| {
+        let spec = json!({"cidr": range, "allowedUses": ["LoadBalancer"]});
+        json!({"apiVersion": "projectcalico.org/v3", "kind": "IPPool", "metadata": {"name": "lb"}, "spec": spec})
+    };
+    let addresses = || ["s2", "s3"].map(|name| row(&lab, "n2", name)["external_addresses"].take());
+    apply(&lab, &format!("{}\n---\n{}", service("s1"), service("s2")));
+    apply(&lab, &format!("{}\n---\n{}", service("s3"), pool("172.30.10.0/29")));
+    let before = addresses();
+    assert!(before.iter().all(|it| it[0].is_string()), "{before:?}");
+    lab.verb("n1", &["delete", "service", "s1"]).ok();
+    apply(&lab, &pool("172.30.255.254/32").to_string());
+    assert_eq!(addresses(), before);
+    assert!(wait_for_condition(&lab, "n2", "ServiceNotServed").contains("in no IPPool"));
+    // That is the address of the nodes' gateway.
+    apply(&lab, &service("s2"));
+    assert!(wait_for_condition(&lab, "n2", "LoadBalancerNotAnswered").contains("the host 02:"));
 }

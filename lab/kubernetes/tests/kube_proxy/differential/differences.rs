@@ -20,15 +20,28 @@ fn deliberate(
     let is = |observation: &Observation, answer: Answer| *observation == [answer].into();
     let is_iptables = mode == ProxyMode::Iptables;
     let has_sources = question.case.spec["loadBalancerSourceRanges"][0].is_string();
+    let is_other_family = question.case.spec["ipFamilies"]
+        == serde_json::json!([if question.target.is_ipv4() { "IPv6" } else { "IPv4" }]);
     match question.frontend {
         Frontend::OtherPort if is_iptables && is(theirs, Answer::Silent) && is(ours, Answer::Refused) => {
             Some("Other ports of a cluster IP")
+        }
+        Frontend::LoadBalancer | Frontend::ExternalIp
+            if is_iptables
+                && question.from.is_node
+                && is(theirs, Answer::Silent)
+                && is(ours, Answer::Refused) =>
+        {
+            Some("From a node to an external address of a Service without endpoints")
         }
         Frontend::Loopback if is_iptables && is(ours, Answer::Refused) => Some("Node ports on 127.0.0.1"),
         Frontend::LoadBalancer
             if is_iptables && has_sources && is(theirs, Answer::Refused) && is(ours, Answer::Silent) =>
         {
             Some("Clients outside the source ranges of a Service without endpoints")
+        }
+        Frontend::HealthCheck if !is_iptables && is_other_family && is(theirs, Answer::Refused) => {
+            Some("`healthCheckNodePort` in a family that the Service lacks")
         }
         Frontend::HealthCheck if question.case.spec["ipFamilyPolicy"] == "RequireDualStack" => {
             // Node number N has the addresses 172.30.0.N and fd00:30::N.

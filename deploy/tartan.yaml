@@ -627,6 +627,14 @@ spec:
               flowLog:
                 description: Whether nodes record their pods' connections. A network without a value is not logged.
                 type: boolean
+              services:
+                description: Whether Tartan implements Services in place of kube-proxy. The default is false.
+                type: boolean
+              serviceRanges:
+                description: Only for hosts outside Kubernetes. Here the API server assigns cluster IPs, so the list must be empty.
+                type: array
+                maxItems: 0
+                items: *range
               nodeSourceAddress:
                 description: The address from which nodes connect to pods on the path direct. A network without a value uses block.
                 type: string

@@ -134,6 +134,7 @@ impl TestAgent {
         let parts = Parts {
             services: tartan_decide::ServiceSettings::default(),
             swept_file: None,
+            busy_ports_file: None,
             identity: self.identity.clone(),
             uplink,
             labels: BTreeMap::new(),

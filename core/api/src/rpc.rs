@@ -17,6 +17,7 @@ pub const MAX_MESSAGE: usize = 16 << 20;
 /// A request to the agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[allow(clippy::large_enum_variant, reason = "requests are handled one at a time, and never collected")]
 pub enum Request {
     /// CNI ADD, sent with the file descriptor of the pod's network namespace. Returns [`crate::cni::Added`].
     Add(Add),

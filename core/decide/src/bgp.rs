@@ -21,7 +21,6 @@ use tartan_rib::Bounds;
 
 use crate::bgp::sessions::Sessions;
 use crate::lower::learned_route;
-use crate::policy::inputs::PolicyInputs;
 use crate::{Choice, PeerRoutes, Scope, World, paths};
 
 /// The BGP hold time: a peer is considered down after this many seconds without a message.
@@ -122,14 +121,6 @@ impl LearnedRouteContext {
     }
 }
 
-/// Returns true if a network uses BGP, or if BGP has LoadBalancer addresses to announce to a router.
-pub(crate) fn speaks_bgp(PolicyInputs { networks, objects, local, .. }: PolicyInputs<'_>) -> bool {
-    networks.with_bgp(local).next().is_some()
-        || networks.iter().any(|network| network.services)
-            && objects.all::<calico::BgpPeer>().any(|peer| peer.spec.peer_ip.is_some())
-            && objects.all::<calico::IpPool>().any(|pool| pool.spec.load_balancer_range().is_some())
-}
-
 /// Returns true if a node is configured to have a session with a router, or with another node that may relay its routes.
 pub(crate) fn has_router(world: &World, node: &Node) -> bool {
     let labels = world.objects.node_labels(node);
@@ -167,7 +158,7 @@ pub fn bgp_peers(world: &World) -> BTreeMap<IpAddr, BgpPeer> {
 pub(crate) fn bgp_routers(world: &World) -> impl Iterator<Item = IpAddr> {
     let from_networks =
         world.networks.with_bgp(&world.local).flat_map(|(_, bgp)| &bgp.peers).map(|router| router.address);
-    let uses_bgp = speaks_bgp(world.policy_inputs());
+    let uses_bgp = world.policy_inputs().speaks_bgp();
     let from_objects = world.objects.all::<calico::BgpPeer>().filter_map(|peer| peer.spec.peer_ip);
     from_networks.chain(from_objects.filter(move |_| uses_bgp).map(|PeerAddress(address)| address))
 }
@@ -176,7 +167,7 @@ pub(crate) fn bgp_routers(world: &World) -> impl Iterator<Item = IpAddr> {
 pub(crate) fn gateways_to_peers(world: &World) -> BTreeMap<IpAddr, IpAddr> {
     let specs = world.objects.all::<calico::BgpPeer>().map(|peer| &peer.spec);
     let mut specs = specs.filter(|spec| spec.reachable_by.is_some()).peekable();
-    if specs.peek().is_none() || !speaks_bgp(world.policy_inputs()) {
+    if specs.peek().is_none() || !world.policy_inputs().speaks_bgp() {
         return BTreeMap::new();
     }
     let labels = world.local.labels(&world.objects);

@@ -6,6 +6,7 @@
 pub(crate) mod choice;
 pub(crate) mod definitions;
 mod members;
+pub(crate) mod reach;
 pub(crate) mod site;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +21,7 @@ use tartan_services::{EndpointSlice, Proxy, Readiness, Service};
 
 use crate::{Effects, Scope, Update, World};
 use definitions::Derived;
+pub use reach::has_services;
 use site::Shared;
 
 /// The agent's settings for Services.
@@ -87,11 +89,6 @@ pub struct Services {
     stale: Stale,
     /// True while the update of a node is applied. It matters only if it has effects, which a health report does not.
     is_node_update: bool,
-}
-
-/// Returns true if a network asks Tartan to implement Services.
-pub fn has_services(world: &World) -> bool {
-    world.networks.iter().any(|network| network.services)
 }
 
 impl Services {

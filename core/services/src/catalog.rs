@@ -8,12 +8,14 @@ use tartan_objects::service::Backend;
 
 use crate::{Endpoint, EndpointSlice, Service};
 
+type NamedSlice = (Arc<str>, Arc<EndpointSlice>);
+
 /// Services by name, and EndpointSlices by the name of their Service. Either may exist without the other.
 #[derive(Debug, Clone, Default)]
 pub struct Catalog {
     services: BTreeMap<ObjectName, Arc<Service>>,
     /// Each Service's slices, with their names. Most Services have only one.
-    slices: BTreeMap<ObjectName, Vec<(Arc<str>, Arc<EndpointSlice>)>>,
+    slices: BTreeMap<ObjectName, Vec<NamedSlice>>,
     /// The Service that each slice belongs to.
     owners: BTreeMap<Arc<str>, ObjectName>,
 }

@@ -142,7 +142,9 @@ impl SocketApi {
             Request::Routes => self.ask(Needs::NOTHING, |view| Ok(view.routes())),
             Request::Services => self.ask(Needs::NOTHING, |view| view.services()),
             Request::RemoveKubeProxyRules => {
-                self.answer(Needs::STATUS, kube_proxy::check_removal)?;
+                self.answer(Needs::STATUS, |view| {
+                    kube_proxy::check_removal(view.state.world(), view.services)
+                })?;
                 Ok(ok(&kube_proxy::remove_rules()?))
             }
             Request::BgpPeers => self.ask(Needs::NOTHING, |view| Ok(view.bgp_peers())),

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::services::RemovedRules;
+use tartan_decide::World;
 
-use crate::query::View;
+use super::Services;
 use crate::reply::{error_chain, failure};
 
 const METRICS_PORT: u16 = 10_249;
@@ -17,13 +18,13 @@ pub(super) fn serves_metrics() -> bool {
 }
 
 /// Fails if Services on this node still depend on kube-proxy's rules, or if it would write them again.
-pub(crate) fn check_removal(view: &View<'_>) -> Result<(), Failure> {
-    if !view.state.world().services.is_loaded() {
+pub(crate) fn check_removal(world: &World, services: &Services) -> Result<(), Failure> {
+    if !world.services.is_loaded() {
         Err(failure(
             FailureCode::Invalid,
             "Tartan does not handle Services on this node; set spec.services: true first",
         ))
-    } else if view.services.kube_proxy_runs() {
+    } else if services.kube_proxy_runs() {
         Err(failure(FailureCode::Invalid, "kube-proxy still runs on this node; remove it first"))
     } else {
         Ok(())

@@ -29,11 +29,13 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The endpoints of frontends, in ascending order. `None` stands for a frontend that no longer exists.
 type Job = BTreeMap<Frontend, Option<Arc<[SocketAddr]>>>;
+/// A frontend with its endpoints.
+type Served = (Frontend, Arc<[SocketAddr]>);
 /// The servers of the deleted entries.
 type Outcome = Result<BTreeSet<IpAddr>, String>;
 
 pub(super) struct StaleFlows {
-    known: BTreeMap<ObjectName, Vec<(Frontend, Arc<[SocketAddr]>)>>,
+    known: BTreeMap<ObjectName, Vec<Served>>,
     next: Job,
     has_udp: bool,
     running: Option<(Job, Instant, Receiver<Outcome>)>,
@@ -82,7 +84,7 @@ impl StaleFlows {
 
     pub(super) fn note(&mut self, name: &ObjectName, balancers: &[Balancer]) {
         let mut old = BTreeMap::from_iter(self.known.remove(name).unwrap_or_default());
-        let new: Vec<(Frontend, Arc<[SocketAddr]>)> =
+        let new: Vec<Served> =
             balancers.iter().map(|it| (it.frontend, it.serving.as_slice().into())).collect();
         for (frontend, serving) in &new {
             let has_lost = |old: Arc<[SocketAddr]>| old.iter().any(|it| serving.binary_search(it).is_err());

@@ -125,7 +125,7 @@ pub(crate) fn object_warnings(world: &World) -> Vec<Condition> {
     if !world.local.in_sync() || world.networks.is_empty() || count == 0 {
         return Vec::new();
     }
-    if world.networks.iter().all(|network| network.bgp.is_none()) && !bgp::speaks_bgp(world.policy_inputs()) {
+    if world.networks.iter().all(|network| network.bgp.is_none()) && !world.policy_inputs().speaks_bgp() {
         return vec![Condition::IdleBgp { count }];
     }
     let named = world.objects.all::<calico::BgpPeer>().flat_map(|peer| {

@@ -9,8 +9,7 @@ use tartan_objects::network::Network;
 use crate::World;
 use crate::networks::egress::without;
 use crate::policy::failsafe::felix_settings;
-use crate::services::has_services;
-use crate::services::site::on_link;
+use crate::services::reach::{has_services, on_link};
 
 /// The Kubernetes label that excludes a node from load balancing ("Well-Known Labels, Annotations and Taints").
 const EXCLUDE_FROM_LOAD_BALANCERS: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
@@ -69,7 +68,7 @@ pub(super) fn announced(world: &World) -> Vec<Cidr> {
 pub(crate) fn unforwarded(world: &World) -> Vec<Cidr> {
     let names = [format!("{NODE_PREFIX}{}", world.local.name()), GLOBAL.to_owned()];
     let setting = names.iter().find_map(|name| felix_settings(&world.policy, name)?.prevents_service_loops());
-    if setting == Some(false) || !super::speaks_bgp(world.policy_inputs()) {
+    if setting == Some(false) || !world.policy_inputs().speaks_bgp() {
         return Vec::new();
     }
     let links = world.local.router_links().iter().flat_map(|link| &link.addresses);

@@ -271,7 +271,7 @@ fn within(range: Cidr, action: Action) -> Rule {
 pub(crate) fn default_asn(world: &World) -> Option<Asn> {
     let of_network = world.networks.with_bgp(&world.local).next().map(|(_, bgp)| bgp.as_number);
     let as_number =
-        of_network.or_else(|| super::speaks_bgp(world.policy_inputs()).then(|| Bgp::default().as_number))?;
+        of_network.or_else(|| world.policy_inputs().speaks_bgp().then(|| Bgp::default().as_number))?;
     let configured = world.objects.bgp_configuration(GLOBAL).and_then(|all| all.as_number);
     Some(configured.map_or_else(|| as_number.get(), AsNumber::get))
 }

@@ -129,7 +129,7 @@ pub(crate) fn cluster_ports(inputs: PolicyInputs<'_>) -> BTreeSet<(u8, Option<u1
     let mut all: BTreeSet<(u8, u16)> = tunnels.map(|port| (UDP, port)).collect();
     all.extend(inputs.local.gossip_port().iter().flat_map(|port| [(TCP, port.get()), (UDP, port.get())]));
     let has_address = inputs.local.uplink_addresses().next().is_some();
-    let speaks_bgp = has_address && crate::bgp::speaks_bgp(inputs);
+    let speaks_bgp = has_address && inputs.speaks_bgp();
     let bgp = BGP_PORTS.into_iter().filter(|_| speaks_bgp);
     all.extend(bgp.map(|(protocol, port)| (protocol.number(), port)));
     let all = all.into_iter().map(|(protocol, port)| (protocol, Some(port)));

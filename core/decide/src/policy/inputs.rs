@@ -1,5 +1,7 @@
 //! The parts of the World that policy depends on.
 
+use tartan_objects::calico::{BgpPeer, IpPool};
+
 use crate::{Allocations, LocalNode, Networks, Objects, Peers, Workloads};
 
 #[derive(Clone, Copy)]
@@ -10,4 +12,14 @@ pub(crate) struct PolicyInputs<'a> {
     pub(crate) networks: &'a Networks,
     pub(crate) ipam: &'a Allocations,
     pub(crate) workloads: &'a Workloads,
+}
+
+impl PolicyInputs<'_> {
+    /// Returns true if a network uses BGP, or if BGP has LoadBalancer addresses to announce to a router.
+    pub(crate) fn speaks_bgp(self) -> bool {
+        self.networks.with_bgp(self.local).next().is_some()
+            || self.networks.iter().any(|network| network.services)
+                && self.objects.all::<BgpPeer>().any(|peer| peer.spec.peer_ip.is_some())
+                && self.objects.all::<IpPool>().any(|pool| pool.spec.load_balancer_range().is_some())
+    }
 }

@@ -15,7 +15,7 @@ use tartan_services::{Readiness, Service, targets};
 use crate::bgp::services::{is_excluded, ranges};
 use crate::services::definitions::{preview, stored_services, time_of};
 use crate::services::has_services;
-use crate::services::site::on_link;
+use crate::services::reach::on_link;
 use crate::{World, bgp};
 
 /// An address that one node on the uplink answers for.

@@ -5,7 +5,7 @@ use tartan_dataplane::services::{Addresses, Balancer};
 use tartan_dataplane::{Route, Row};
 use tartan_model::{Cidr, IfName, ObjectName};
 
-use super::site::on_link;
+use super::reach::on_link;
 use crate::{Choice, Condition, Decision, World};
 
 pub(crate) fn decide_shared(world: &World) -> Decision {

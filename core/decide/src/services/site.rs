@@ -1,6 +1,6 @@
 //! Collects the properties of this node and of the cluster that all Services depend on.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 
 use tartan_dataplane::Route;
 use tartan_dataplane::reserved::metric;
@@ -144,15 +144,4 @@ fn route(world: &World, range: Cidr) -> Option<Route> {
     let link =
         uplink.map(|uplink| uplink.name.clone()).or_else(|| world.networks.iter().find_map(of_network))?;
     Some(Route { metric: metric::SERVICES, ..Route::onto(range, &link, None) })
-}
-
-/// Returns this node's address in the subnet of a LoadBalancer address, if that is announced by ARP or NDP.
-pub(crate) fn on_link(world: &World, address: IpAddr) -> Option<InterfaceAddress> {
-    let is_assigned =
-        super::has_services(world) && world.services.proxy.site().pools.iter().any(|it| it.contains(address));
-    world
-        .local
-        .uplink_addresses()
-        .find(|own| is_assigned && own.network().contains(address) && own.address() != address)
-        .copied()
 }

@@ -192,6 +192,9 @@ fn every_metric_of_the_reference_is_exposed_and_moves() {
         OF_SEGMENT,
         OF_FLOOD,
         "tartan_flow_file_skipped_records_total",
+        // `services` tests these two.
+        "tartan_services",
+        "tartan_announced_addresses",
         // `flows` tests this one.
         "tartan_policy_staged_denied_pairs",
     ];

@@ -140,6 +140,12 @@ fn one_node_answers_after_cuts_have_healed() {
 fn status_warns_if_nobody_or_two_hosts_answer() {
     let (lab, targets) = with_load_balancer("--preset flannel");
     let holder = holders(&lab, targets[0].ip())[0];
+    let socket = lab.file(holder, "metrics.sock");
+    lab.configure(holder, &format!("metrics_listen = \"unix:{}\"", socket.display()));
+    wait_until("the metrics count the Service and its address", TIMEOUT, || {
+        let samples = tartan_scenarios::metrics::samples(&socket);
+        samples["tartan_services"] == 1.0 && samples["tartan_announced_addresses"] >= 1.0
+    });
     // Two hosts that are not nodes have the address.
     let script = |verb: &str| {
         let add = format!(

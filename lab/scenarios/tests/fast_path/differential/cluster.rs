@@ -62,7 +62,7 @@ impl Cluster {
     pub(super) fn up(Script { options, has_own_service, .. }: &Script, fast_path: &str) -> Cluster {
         let all = format!(
             "--nodes 2 --pods 0 --family dual --underlay dual {options} --set mtu={MTU} --set fastPath={fast_path} \
-             --set serviceRanges=[10.96.0.0/16,fd00:10:96::/112]"
+             --set services=true --set serviceRanges=[10.96.0.0/16,fd00:10:96::/112]"
         );
         let lab = Lab::beside(&format!("t-{fast_path}"), &all.split(' ').collect::<Vec<_>>());
         let host = |name: &str, addresses| Host { name: name.into(), netns: lab.netns(name), addresses };

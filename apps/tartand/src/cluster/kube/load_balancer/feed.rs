@@ -114,6 +114,8 @@ impl Feed {
 
     fn send(&self, change: Change) {
         // Sending fails only if the agent is stopping.
-        let _ = self.changes.as_ref().map(|changes| changes.send(change));
+        if let Some(changes) = &self.changes {
+            changes.send(change).ok();
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Tells which traffic Tartan's Services handle, for the decisions of other features.
+//! Determines which traffic Tartan's Services handle. The decisions of other features depend on it.
 
 use std::net::IpAddr;
 

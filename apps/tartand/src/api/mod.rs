@@ -295,14 +295,10 @@ impl SocketApi {
     /// given, because users need `explain` most during outages.
     fn explain_known(&self, asked: Explain) -> Result<Explanation, Failure> {
         let copy = asked.clone();
-        let (own, has_services) = self.answer(Needs::NOTHING, move |view| {
-            Ok((
-                query::service_targets(view.state.world(), &copy),
-                view.state.world().services.table().is_some(),
-            ))
-        })?;
+        let own =
+            self.answer(Needs::NOTHING, move |view| Ok(query::service_targets(view.state.world(), &copy)))?;
         let (service, hint) = match asked.destination {
-            _ if has_services => (own, None),
+            _ if own.is_some() => (own, None),
             Party::Address(address) => match self.service_at(address, &asked) {
                 Err(Failure { code: FailureCode::Store, message }) => {
                     let hint = format!("if {address} is a Service address, try again later: {message}");

@@ -36,28 +36,26 @@ impl ServiceNames {
     /// While the store is unreachable, the previous names stay.
     fn read(&mut self, agent: &Agent) {
         self.read_at = Some(Instant::now());
-        if let Ok(rows) = agent.ask::<Vec<ServiceRow>>(&Request::Services) {
-            (self.names, self.ports) = Default::default();
-            for row in rows {
-                let ports = row.ports.iter().map(|port| (port.port, port.node_port));
-                self.add(
-                    &format!("{}/{}", row.namespace, row.name),
-                    (&row.addresses, &row.external_addresses),
-                    ports,
-                );
-            }
-        } else if let Ok(objects) = agent.ask::<Vec<Object>>(&Request::Get { kind: SERVICE, name: None }) {
+        // Another proxy may implement a stored Service, and only Tartan knows those that labels declare.
+        if let Ok(objects) = agent.ask::<Vec<Object>>(&Request::Get { kind: SERVICE, name: None }) {
             (self.names, self.ports) = Default::default();
             for object in &objects {
-                if let Object::Policy(PolicyObject::Service(service)) = object {
-                    let ports = service
-                        .spec
-                        .ports
-                        .iter()
-                        .map(|it| (it.port, Some(it.node_port).filter(|port| *port != 0)));
-                    self.add(&object.name(), (&service.spec.addresses, &[]), ports);
-                }
+                let Object::Policy(PolicyObject::Service(service)) = object else { continue };
+                let ports = service
+                    .spec
+                    .ports
+                    .iter()
+                    .map(|it| (it.port, Some(it.node_port).filter(|port| *port != 0)));
+                self.add(&object.name(), (&service.spec.addresses, &[]), ports);
             }
+        }
+        for row in agent.ask::<Vec<ServiceRow>>(&Request::Services).unwrap_or_default() {
+            let ports = row.ports.iter().map(|port| (port.port, port.node_port));
+            self.add(
+                &format!("{}/{}", row.namespace, row.name),
+                (&row.addresses, &row.external_addresses),
+                ports,
+            );
         }
     }
 

@@ -1,6 +1,6 @@
 //! Generates random Calico objects, Services and ClusterNetworkPolicies. All objects would pass API server validation.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 use serde_json::json;
@@ -89,7 +89,10 @@ fn service(dice: &mut Dice, name: &str) -> PolicyObject {
         ServicePort { name: String::new(), protocol: protocol(dice), port: number, node_port: 0, target }
     };
     let selector = [(dice.pick(&LABELS).to_owned(), dice.pick(&VALUES).to_owned())].into();
-    let ports = (0..=dice.roll(2)).map(|_| port(dice)).collect();
+    let mut ports: Vec<ServicePort> = (0..=dice.roll(2)).map(|_| port(dice)).collect();
+    // A Service may list a port only once.
+    let mut seen = BTreeSet::new();
+    ports.retain(|port| seen.insert((port.protocol, port.port)));
     let spec = ServiceSpec { selector, ports, ..ServiceSpec::default() };
     let namespace = dice.pick(&NAMESPACES);
     object(PolicyObjectKind::Service, Some(namespace), name, &BTreeMap::new(), &spec)

@@ -97,6 +97,14 @@ fn compare(cluster: &Shared, seeds: u16) {
 
     let expected = observe(&questions);
     traffic.assert_unbroken(|| take_over(cluster));
+    // A client that reuses a UDP port would follow the conntrack entry with kube-proxy's choice.
+    for (node, family) in cluster.all_nodes().iter().flat_map(|node| [(node, "ipv4"), (node, "ipv6")]) {
+        let script = format!("conntrack -D -f {family} -p udp >/dev/null 2>&1 || [ $? = 1 ]");
+        run(Command::new("nsenter")
+            .arg(format!("--net={}", node.netns().display()))
+            .args(["sh", "-c", &script]))
+        .unwrap();
+    }
     let found = observe(&questions);
     let report = differences::Report::new(cluster.options().proxy, &questions, &expected, found);
     traffic.assert_unbroken(|| go_back(cluster));

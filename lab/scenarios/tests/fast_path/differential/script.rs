@@ -220,7 +220,9 @@ impl Generator {
             (4 | 5, true) => {
                 let kind = self.one_of(&[Stray::Reset, Stray::Reset, Stray::Fin, Stray::Data]);
                 let is_ahead = self.below(2) == 0;
-                let kind = if self.is_unchecked(slot) { Stray::Data } else { kind };
+                // Services turn off conntrack's window check for the whole node.
+                let is_unchecked = self.script.has_own_service || self.is_unchecked(slot);
+                let kind = if is_unchecked { Stray::Data } else { kind };
                 self.traffic(slot, Traffic::Stray { from: one, kind, is_ahead });
             }
             (6 | 7, true) => self.traffic(slot, Traffic::Reset(one)),

@@ -203,6 +203,19 @@ impl FlowCache {
         self.invalidate()
     }
 
+    /// Sets the timeouts that the programs give to conntrack entries, unless the cache is enabled already. Call this before
+    /// attaching a program: it refreshes a previous agent's connections at once, and a timeout of 0 would end them.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses the write.
+    pub fn init_timeouts(&mut self, established: Duration, close_wait: Duration) -> Result<(), BpfError> {
+        if self.generation != 0 {
+            return Ok(());
+        }
+        (self.options.established_timeout, self.options.close_wait_timeout) = (established, close_wait);
+        self.write_settings(self.generation)
+    }
+
     /// Invalidates all entries at once. The next packet of each flow takes the kernel's path.
     ///
     /// # Errors

@@ -234,6 +234,9 @@ impl FastPath {
         }
         let cache = self.cache.take().map_or_else(|| self.finish_loading(node), Ok)?;
         let cache = self.cache.insert(cache);
+        let established_timeout = node.timeout(&SysctlKey::TcpTimeoutEstablished)?;
+        let close_wait_timeout = node.timeout(&SysctlKey::TcpTimeoutCloseWait)?;
+        cache.init_timeouts(established_timeout, close_wait_timeout)?;
         let changed = mem::take(&mut self.changed);
         for (&link, &role) in &wanted {
             if self.links.insert(link, role) != Some(role) || changed.contains(&link) {
@@ -250,8 +253,8 @@ impl FastPath {
             uplink.and_then(|uplink| node.links.indexes().find(|(name, _)| *name == uplink));
         let decapsulating_link = decapsulating_link.map(|(_, index)| index);
         Ok(cache.configure(CacheOptions {
-            established_timeout: node.timeout(&SysctlKey::TcpTimeoutEstablished)?,
-            close_wait_timeout: node.timeout(&SysctlKey::TcpTimeoutCloseWait)?,
+            established_timeout,
+            close_wait_timeout,
             encapsulates: setup.encapsulates,
             decapsulating_link,
             counts_bytes: setup.counts_bytes,

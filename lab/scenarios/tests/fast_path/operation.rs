@@ -1,12 +1,14 @@
 //! Switching the fast path on and off, its reports, and its life across agents.
 
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use socket2::Type;
 use tartan_model::Family;
-use tartan_scenarios::{Container, Lab, Probe, wait_until};
+use tartan_scenarios::{Container, Lab, Probe, inside, wait_until};
 
 use crate::pair::{Pair, TIMEOUT, stream};
 use crate::testbed::{CANAL, FLANNEL, TARGET_PORT, Testbed, service};
@@ -210,6 +212,48 @@ fn killed_agents_lose_no_cached_packet() {
         println!("{kills} kills: {} of {} probes lost", outcome.lost.len(), outcome.sent);
         assert!(outcome.lost.is_empty(), "{outcome:?}");
     }
+}
+
+/// A masqueraded connection does not survive the loss of its conntrack entry. With many pods, the new agent's programs are on
+/// some links long before they are on all.
+#[test]
+fn a_restart_keeps_masqueraded_connections() {
+    let lab = Lab::up("t-restart", &["--preset", "canal", "--nodes", "1", "--pods", "30"]);
+    let listener = inside(&lab.netns("outside"), || TcpListener::bind("192.0.2.2:0")).unwrap();
+    let open = |pod: usize| {
+        let connect = || TcpStream::connect(listener.local_addr().unwrap());
+        let ends =
+            [inside(&lab.netns(&format!("default_p{pod}")), connect).unwrap(), listener.accept().unwrap().0];
+        ends.iter().for_each(|end| end.set_read_timeout(Some(TIMEOUT)).unwrap());
+        ends
+    };
+    let pairs = [1, 10, 20, 30].map(open);
+    let exchange = || {
+        for (mut from, mut to) in
+            pairs.iter().flat_map(|[client, server]| [(client, server), (server, client)])
+        {
+            from.write_all(b"x").unwrap();
+            to.read_exact(&mut [0]).unwrap();
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    };
+    for _ in 0..2 {
+        (0..200).for_each(|_| exchange());
+        assert!(lab.status("n1")["fast_path"]["hits"].as_u64() > Some(0));
+        lab.end_agent("n1", Signal::SIGTERM);
+        std::thread::scope(|scope| {
+            let restart = scope.spawn(|| {
+                lab.start_healthy("n1");
+                wait_until("the cache is active", TIMEOUT, || {
+                    lab.status("n1")["fast_path"]["active"] == true
+                });
+            });
+            while !restart.is_finished() {
+                exchange();
+            }
+        });
+    }
+    exchange();
 }
 
 #[test]

@@ -663,6 +663,7 @@ spec:
                           description: Ranges of addresses that are excluded.
                         selector: {type: string, description: Selects by labels.}
                         notSelector: {type: string, description: Excludes endpoints by their labels.}
+                        domains: {type: array, items: {type: string}, description: DNS names of servers. Only in egress rules that allow.}
                         namespaceSelector: {type: string, description: Selects namespaces by their labels.}
                         services:
                           type: object
@@ -815,6 +816,7 @@ spec:
                           description: Ranges of addresses that are excluded.
                         selector: {type: string, description: Selects by labels.}
                         notSelector: {type: string, description: Excludes endpoints by their labels.}
+                        domains: {type: array, items: {type: string}, description: DNS names of servers. Only in egress rules that allow.}
                         namespaceSelector: {type: string, description: Selects namespaces by their labels.}
                         services:
                           type: object
@@ -967,6 +969,7 @@ spec:
                           description: Ranges of addresses that are excluded.
                         selector: {type: string, description: Selects by labels.}
                         notSelector: {type: string, description: Excludes endpoints by their labels.}
+                        domains: {type: array, items: {type: string}, description: DNS names of servers. Only in egress rules that allow.}
                         namespaceSelector: {type: string, description: Selects namespaces by their labels.}
                         services:
                           type: object
@@ -1119,6 +1122,7 @@ spec:
                           description: Ranges of addresses that are excluded.
                         selector: {type: string, description: Selects by labels.}
                         notSelector: {type: string, description: Excludes endpoints by their labels.}
+                        domains: {type: array, items: {type: string}, description: DNS names of servers. Only in egress rules that allow.}
                         namespaceSelector: {type: string, description: Selects namespaces by their labels.}
                         services:
                           type: object
@@ -1358,6 +1362,7 @@ spec:
                 type: array
                 items: {type: string}
                 description: Ranges of addresses.
+              allowedEgressDomains: {type: array, items: {type: string}, description: DNS names for egress rules that allow.}
             description: The settings of the object.
           status: {type: object, x-kubernetes-preserve-unknown-fields: true, description: 'Written by other programs, and ignored.'}
 ---
@@ -1390,6 +1395,7 @@ spec:
                 type: array
                 items: {type: string}
                 description: Ranges of addresses.
+              allowedEgressDomains: {type: array, items: {type: string}, description: DNS names for egress rules that allow.}
             description: The settings of the object.
           status: {type: object, x-kubernetes-preserve-unknown-fields: true, description: 'Written by other programs, and ignored.'}
 ---
@@ -1511,6 +1517,7 @@ spec:
                           description: Ranges of addresses that are excluded.
                         selector: {type: string, description: Selects by labels.}
                         notSelector: {type: string, description: Excludes endpoints by their labels.}
+                        domains: {type: array, items: {type: string}, description: DNS names of servers. Only in egress rules that allow.}
                         namespaceSelector: {type: string, description: Selects namespaces by their labels.}
                         services:
                           type: object
@@ -1777,7 +1784,7 @@ spec:
                           domainNames:
                             type: array
                             items: {type: string}
-                            description: Domain names. Not supported.
+                            description: DNS names of servers. Only in rules that accept.
                       description: The servers that the rule matches.
                     protocols: *protocols-5
                 description: Rules for outgoing connections.

@@ -26,7 +26,7 @@ export const port = (number, protocol) => (number === null ? protocol : `${numbe
 export function partyName(party) {
   if (party.kind === "pod") return `${party.namespace}/${party.workload}`;
   if (party.kind === "node") return `node ${party.node}`;
-  return party.kind === "outside" ? "outside" : "unknown pod";
+  return party.kind === "outside" ? party.name ?? "outside" : "unknown pod";
 }
 
 /** @param {Edge} edge */

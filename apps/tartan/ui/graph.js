@@ -33,7 +33,7 @@ const SERVICE = "com.docker.compose.service";
 
 /** @param {Edge} edge @param {boolean} isClient @returns {Place} */
 function identify(edge, isClient) {
-  const { kind, namespace, workload, node, labels } = isClient ? edge.source : edge.destination;
+  const { kind, namespace, workload, node, labels, name: dnsName } = isClient ? edge.source : edge.destination;
   const [project, service] = [labels[PROJECT], labels[SERVICE]];
   if (project && service) return { group: `project ${project}`, groupName: project, name: service, namespace, search: `${PROJECT}=${project}` };
   const place = (/** @type {string} */ group, /** @type {string} */ groupName, /** @type {string} */ name) => ({ group, groupName, name, namespace, search: null });
@@ -42,7 +42,7 @@ function identify(edge, isClient) {
   // Separate groups for clients and servers keep the traffic flowing from left to right.
   const role = isClient ? "clients" : "servers";
   if (kind === "node") return place(`node ${role}`, `Node ${role}`, node ?? "");
-  if (kind === "outside") return place(`outside ${role}`, `External ${role}`, "outside");
+  if (kind === "outside") return place(`outside ${role}`, `External ${role}`, dnsName ?? "outside");
   return place(`unknown ${role}`, `Unknown ${role}`, "unknown pods");
 }
 

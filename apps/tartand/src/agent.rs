@@ -26,6 +26,7 @@ use crate::flows::{Archive, FlowLog};
 use crate::health::{HealthPublisher, Prober};
 use crate::installation::Installation;
 use crate::kernel::{Freshness, KernelSync, Needs, NodeKernel, UplinkConfig};
+use crate::lookups::Lookups;
 use crate::metrics::Metrics;
 use crate::name_status::{NameClients, NameStatus};
 use crate::node::Identity;
@@ -101,6 +102,7 @@ pub struct Agent<K> {
     tunnel: Tunnel,
     denials: DenialLog,
     flows: FlowLog,
+    lookups: Lookups,
     installation: Installation,
     events: Events,
     metrics: Arc<Metrics>,
@@ -163,6 +165,7 @@ impl<K: NodeKernel> Agent<K> {
             tunnel: Tunnel::new(parts.tunnel, now),
             denials,
             flows: FlowLog::new(),
+            lookups: Lookups::default(),
             installation: parts.installation,
             events: parts.events,
             metrics: parts.metrics,
@@ -179,6 +182,13 @@ impl<K: NodeKernel> Agent<K> {
     /// Makes the flow log start from its history, and report the archive's state.
     pub(crate) fn keep_flows_in(&mut self, archive: Arc<Archive>) {
         self.flows.archive = Some(archive);
+    }
+
+    /// Makes the agent read pods' DNS answers. The file keeps their names for the next agent.
+    pub(crate) fn read_lookups(&mut self, file: PathBuf) {
+        if let Some(kernel) = self.kernel.kernel().real() {
+            self.lookups = Lookups::start(kernel, &mut self.state, file);
+        }
     }
 
     /// Saves the flow log, after the event loop has ended.
@@ -213,6 +223,9 @@ impl<K: NodeKernel> Agent<K> {
                 self.metrics.probe_rtt.observe(rtt.as_secs_f64());
             }
             let denied = self.denials.poll(self.state.world(), now);
+            if self.lookups.take_changed() {
+                self.flows.invalidate();
+            }
             self.flows.poll(self.state.world(), now);
             self.flows.record_denials(self.state.world(), &denied);
             if !is_tick_due && !self.state.is_dirty() {
@@ -267,6 +280,7 @@ impl<K: NodeKernel> Agent<K> {
             self.proxies.deadline(),
             self.cluster.deadline(),
             self.tunnel.deadline(),
+            self.lookups.deadline(),
             self.health_deadline(),
         ];
         self.kernel.loading_deadline().or_else(|| components.into_iter().flatten().chain(at_once).min())
@@ -299,6 +313,7 @@ impl<K: NodeKernel> Agent<K> {
             self.decide(now);
             timer.lap("decisions");
             self.kernel.reconcile(&mut self.state, now);
+            self.lookups.settle(&mut self.kernel);
             timer.lap("kernel");
             self.tunnel.settle(&mut self.state, &mut self.kernel, now);
             timer.lap("tunnel");
@@ -381,6 +396,7 @@ impl<K: NodeKernel> Agent<K> {
         self.kernel.refresh(needs, &self.state, now);
         self.conntrack.refresh(needs, self.kernel.kernel_ref());
         self.services.refresh(needs, self.state.world(), &self.kernel);
+        self.lookups.refresh(needs);
         if needs.probes {
             self.prober.verify_soon(now);
         }
@@ -400,6 +416,7 @@ impl<K: NodeKernel> Agent<K> {
     fn decide(&mut self, now: Instant) {
         let mut dirty = self.state.take_dirty();
         self.services.prepare(&mut dirty, &mut self.state, &mut self.kernel, now);
+        self.lookups.prepare(&dirty, self.state.world(), now);
         for scope in dirty {
             let mut decision = self.state.decide(&scope);
             self.pods.adapt(&scope, &mut decision, &mut self.state, &mut self.kernel);
@@ -444,6 +461,7 @@ impl<K: NodeKernel> Agent<K> {
             tunnel: &self.tunnel,
             denials: &self.denials,
             flows: &self.flows,
+            lookups: &self.lookups,
             installation: &self.installation,
             now,
         };

@@ -83,6 +83,13 @@ impl FlowLog {
         }
     }
 
+    /// Makes new connections get new descriptions, because an address has another name.
+    pub(crate) fn invalidate(&mut self) {
+        if let State::Active(recorder) = &mut self.state {
+            recorder.invalidate();
+        }
+    }
+
     pub(crate) fn record_denials(&mut self, world: &World, denials: &[Denial]) {
         if let State::Active(recorder) = &mut self.state {
             denials.iter().for_each(|denial| recorder.record_denial(world, denial));

@@ -16,6 +16,7 @@ mod health;
 mod held_ports;
 pub mod installation;
 pub mod kernel;
+mod lookups;
 pub mod machine;
 pub mod metrics;
 mod monitor;

@@ -155,6 +155,7 @@ fn run(config: &Config) -> anyhow::Result<End> {
         services: config.services.clone(),
     };
     let mut agent = Agent::build(parts, Instant::now())?;
+    agent.read_lookups(config.run_dir.join("lookups.json"));
     let http = HttpApi::new(inbox.clone(), cluster.clone(), metrics.clone());
     show_health(inbox.clone(), cluster.clone())?;
     // Start Docker's driver before reporting readiness. dockerd starts right after that, and does not start containers

@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 pub use tartan_model::{Direction as Side, ProtocolNumber, Verdict};
-use tartan_model::{Family, Name, NodeName, Path, PodName};
+use tartan_model::{DomainName, Family, Name, NodeName, Path, PodName};
 use thiserror::Error;
 
 use crate::route::RouteRow;
@@ -30,6 +30,8 @@ pub enum Party {
     Address(IpAddr),
     Node(NodeName),
     Pod(PodName),
+    /// A server outside the cluster.
+    Name(DomainName),
 }
 
 /// The server of a connection, with an optional port.
@@ -112,6 +114,24 @@ pub struct Explanation {
     /// True if the queried node forwards the established connection through its BPF flow cache.
     #[serde(default)]
     pub fast_path: bool,
+    /// The server's DNS name. If the client has not looked it up, `to` is the unspecified address.
+    #[serde(default)]
+    pub name: Option<DomainName>,
+    /// How the client has looked up the server. Set if the server was given by name, or if the client has rules by name.
+    #[serde(default)]
+    pub lookup: Option<LookupState>,
+}
+
+/// Whether a pod's DNS lookups let a rule by name allow a server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum LookupState {
+    Resolved,
+    NeverResolved,
+    /// No rule has the name by which the pod has looked up the server.
+    OtherName,
+    UntrustedResolver,
+    Expired,
 }
 
 /// The result of `tartan explain --probe`.
@@ -231,8 +251,11 @@ impl FromStr for Party {
         if let Ok(pod) = text.parse() {
             return Ok(Party::Pod(pod));
         }
-        let name = text.parse().map_err(|_| invalid())?;
-        Ok(Party::Pod(PodName { namespace: default_namespace(), name }))
+        match text.parse() {
+            Ok(name) => Ok(Party::Pod(PodName { namespace: default_namespace(), name })),
+            Err(_) if text.contains('.') => text.parse().map(Party::Name).map_err(|_| invalid()),
+            Err(_) => Err(invalid()),
+        }
     }
 }
 
@@ -265,6 +288,7 @@ impl fmt::Display for Party {
             Party::Address(address) => address.fmt(f),
             Party::Node(node) => write!(f, "node {node}"),
             Party::Pod(pod) => write!(f, "pod {pod}"),
+            Party::Name(name) => name.fmt(f),
         }
     }
 }

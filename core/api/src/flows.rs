@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
-use tartan_model::{Cidr, Path};
+use tartan_model::{Cidr, DomainName, Path};
 use tartan_objects::object::Object;
 
 use crate::explain::{RuleName, Side, Verdict};
@@ -188,6 +188,18 @@ pub struct Party {
     pub node: Option<String>,
     /// The labels that all pods of the workload share. Older agents omit them in a [`Record`].
     pub labels: BTreeMap<String, String>,
+    /// The DNS name by which the client has looked up a server outside the cluster.
+    pub name: Option<DomainName>,
+    /// The targets of that name's CNAME records.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub aliases: Vec<DomainName>,
+}
+
+impl Party {
+    /// Returns the names by which a rule can match this server.
+    pub fn names(&self) -> Vec<DomainName> {
+        self.name.iter().chain(&self.aliases).cloned().collect()
+    }
 }
 
 /// A rule of a policy, or its default action.
@@ -382,6 +394,9 @@ pub struct EvaluationQuery {
     pub staged: bool,
     pub stand_ins: Vec<StandIn>,
     pub connections: Vec<ConnectionKey>,
+    /// For each connection, the names by which its client has looked up the server.
+    #[serde(default)]
+    pub names: Vec<Vec<DomainName>>,
 }
 
 /// An assumed pod at an unused address. It stands for a workload that has no suitable pod now, such as a finished job.

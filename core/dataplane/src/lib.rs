@@ -17,6 +17,7 @@ mod firewall;
 mod foreign_nat;
 pub mod host_ports;
 mod kernel_state;
+pub mod lookups;
 pub mod masquerade;
 pub mod name_server;
 pub mod nftables;

@@ -197,10 +197,30 @@ pub struct PeerSet {
 /// The rules of one policy tier, reduced to their conditions on the peer's address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PeerTier {
-    /// The address sets to check, in order, each with the verdict for its members. `None` passes to the next tier.
-    pub steps: Vec<(AddressSetId, Option<StageVerdict>)>,
+    /// The sets to check, in order, each with the verdict for its members. `None` passes to the next tier.
+    pub steps: Vec<(PeerLookup, Option<StageVerdict>)>,
     /// The verdict if no step matches. `None` passes to the next tier.
     pub end: Option<StageVerdict>,
+}
+
+/// A set in which a tier looks up the peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(untagged)]
+pub enum PeerLookup {
+    Addresses(AddressSetId),
+    /// The servers that the client has [looked up](crate::lookups::learned) by a name of this set.
+    Names {
+        names: u64,
+    },
+}
+
+impl fmt::Display for PeerLookup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            PeerLookup::Addresses(id) => id.fmt(f),
+            PeerLookup::Names { names } => write!(f, "names {names:016x}"),
+        }
+    }
 }
 
 /// The verdict for a single address in a peer set, which overrides the set's ranges.
@@ -355,7 +375,8 @@ impl PolicyRow {
 impl PeerSet {
     /// Returns the address sets that the tiers refer to, possibly with duplicates.
     pub fn address_sets(&self) -> impl Iterator<Item = AddressSetId> + '_ {
-        self.tiers.iter().flat_map(|tier| &tier.steps).map(|(id, _)| *id)
+        let steps = self.tiers.iter().flat_map(|tier| &tier.steps);
+        steps.filter_map(|(set, _)| if let PeerLookup::Addresses(id) = set { Some(*id) } else { None })
     }
 }
 

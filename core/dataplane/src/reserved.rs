@@ -21,12 +21,17 @@ pub mod mark {
 /// Priorities of base chains, lowest first. For comparison, conntrack runs at -200, DNAT at -100, most firewalls at 0
 /// to 10, and SNAT at 100 (linux/netfilter_ipv4.h, `enum nf_ip_hook_priorities`).
 pub mod priority {
+    /// Takes the agent's messages about learned addresses before any other rule sees them.
+    pub const LEARNED_ADDRESSES: i32 = -501;
+    pub const LOOKUP_MESSAGES: i32 = -500;
     /// Restores the source port of the name server's replies before any other rule sees them.
     pub const NAME_SERVER_REPLIES: i32 = -450;
     /// Anti-spoofing and isolation. Fragments are not reassembled yet, but are useless without the first one.
     pub const GUARDS: i32 = -350;
     /// Exempts tunnel packets from conntrack (`NF_IP_PRI_RAW`).
     pub const TUNNEL_NOTRACK: i32 = -300;
+    /// Records DNS queries after the guards, and before DNAT.
+    pub const LOOKUP_QUERIES: i32 = -295;
     pub const HOST_POLICY_UNTRACKED: i32 = -290;
     /// Host policies run after conntrack, and before any translation on the same hook.
     pub const HOST_POLICY_BEFORE_NAT: i32 = -150;
@@ -56,6 +61,8 @@ pub mod priority {
     /// are evaluated on output instead, when their backend is known.
     pub const POD_POLICY_INPUT: i32 = 110;
     pub const HOST_POLICY_INPUT: i32 = 120;
+    /// Takes DNS answers after NAT has restored the address that the pod asked.
+    pub const LOOKUP_ANSWERS: i32 = 200;
     /// Changes the port of DNS queries after every filter has seen port 53.
     pub const NAME_SERVER_QUERIES: i32 = 1000;
 }

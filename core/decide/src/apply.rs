@@ -34,6 +34,13 @@ pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Ref
             world.local.set_service_ranges(ranges);
             Effects::default()
         }
+        Update::ClusterResolvers(resolvers) => {
+            dirty(crate::maps::assign(&mut world.lookups.cluster_resolvers, resolvers).then_some(Scope::Node))
+        }
+        Update::Lookups(source) => {
+            world.lookups.source = source;
+            Effects::default()
+        }
         Update::UnmigratedNode(node, labels) => {
             networks_dirty_if(world.ipam.calico.set_node(node, labels), world)
         }

@@ -32,6 +32,7 @@ pub use crate::dns::{
 pub use crate::ipam::blocks::{is_only_full, pool_blocks};
 pub use crate::ipam::calico::pools_shared_with_calico;
 pub use crate::ipam::request::{admits, admits_pod};
+pub use crate::lookups::{local_pod_at, lookup_clients};
 pub use crate::networks::conflict::{conflicts, pool_conflict};
 pub use crate::networks::pools::{pod_cidrs_without_pool, unused_pod_cidrs};
 pub use crate::paths::probe_targets::{packet_sizes, probe_targets, tunnel_devices};

@@ -38,6 +38,10 @@ pub enum Update {
     StoreServers(BTreeSet<SocketAddr>),
     /// The ranges from which Kubernetes assigns the addresses of Services.
     ServiceRanges(Vec<Cidr>),
+    /// The addresses of Kubernetes' DNS Service.
+    ClusterResolvers(Vec<IpAddr>),
+    /// The source of pods' DNS lookups.
+    Lookups(crate::LookupHandle),
     /// The labels of a Node that runs no agent because it has not migrated yet, or `None` if it is no such Node any more.
     UnmigratedNode(NodeName, Option<BTreeMap<String, String>>),
     /// The block and the Node of Calico's BlockAffinity with this name, or `None` if it was deleted.

@@ -9,8 +9,8 @@ use crate::ipam::{borrowing, older_agents};
 use crate::policy::inputs::PolicyInputs;
 use crate::update::dirty;
 use crate::{
-    AddressInBlock, Allocations, Decision, Effects, LocalNode, Networks, Objects, Peers, PolicyState,
-    Refused, Reservation, Scope, Services, Update, Workloads, apply, decide, services,
+    AddressInBlock, Allocations, Decision, Effects, LocalNode, Lookups, Networks, Objects, Peers,
+    PolicyState, Refused, Reservation, Scope, Services, Update, Workloads, apply, decide, services,
 };
 
 /// The agent's knowledge, divided into parts with private fields.
@@ -28,6 +28,7 @@ pub struct World {
     pub workloads: Workloads,
     pub policy: PolicyState,
     pub services: Services,
+    pub lookups: Lookups,
 }
 
 impl World {
@@ -47,6 +48,7 @@ impl World {
             workloads: Workloads::new(id),
             policy: PolicyState::new(id),
             services: Services::default(),
+            lookups: Lookups::default(),
         }
     }
 

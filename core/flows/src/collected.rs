@@ -149,7 +149,16 @@ fn millis(time: &str) -> Option<u64> {
 
 fn party(end: &EndRow) -> Party {
     let EndRow { kind, namespace, workload, node, labels, .. } = end.clone();
-    Party { kind, namespace, pod: None, workload, node: node.filter(|_| kind != PartyKind::Pod), labels }
+    Party {
+        kind,
+        namespace,
+        pod: None,
+        workload,
+        node: node.filter(|_| kind != PartyKind::Pod),
+        labels,
+        name: end.name.clone(),
+        aliases: end.aliases.clone(),
+    }
 }
 
 fn rule(decision: &DecisionRow) -> Option<DirectedRule> {

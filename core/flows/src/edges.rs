@@ -7,7 +7,7 @@ use tartan_api::explain::Verdict;
 use tartan_api::flows::{
     ConnectionKey, Crossing, Decision, DirectedRule, FlowReport, Outcome, Party, PartyKind, Sum, Totals,
 };
-use tartan_model::ProtocolNumber;
+use tartan_model::{DomainName, ProtocolNumber};
 
 use crate::Flow;
 use crate::filter::DNS_PORT;
@@ -119,13 +119,19 @@ pub fn edges_of(flows: &[Flow<'_>]) -> (Vec<Edge>, Vec<usize>) {
 }
 
 /// A party without its labels.
-type Identity<'a> = (PartyKind, Option<&'a str>, Option<&'a str>, Option<&'a str>);
+type Identity<'a> = (PartyKind, Option<&'a str>, Option<&'a str>, Option<&'a str>, Option<&'a DomainName>);
 
 /// The ends, the protocol and port, and whether the connections were denied.
 type EdgeKey<'a> = (Identity<'a>, Identity<'a>, (u8, u16), bool);
 
 fn identity(party: &Party) -> Identity<'_> {
-    (party.kind, party.namespace.as_deref(), party.workload.as_deref(), party.node.as_deref())
+    (
+        party.kind,
+        party.namespace.as_deref(),
+        party.workload.as_deref(),
+        party.node.as_deref(),
+        party.name.as_ref(),
+    )
 }
 
 /// The numbers of an edge's connections, as the nodes of one [`Crossing`] have counted them.

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use tartan_api::explain::Verdict;
 use tartan_api::flows::{Condition, FlowQuery, LabelRequirement, Outcome, Party, PartyKind};
-use tartan_model::{Cidr, ProtocolNumber};
+use tartan_model::{Cidr, DomainName, ProtocolNumber};
 
 use crate::{Edge, Flow};
 
@@ -54,11 +54,13 @@ impl Traffic<'_> {
     }
 
     fn has_text(&self, text: &str) -> bool {
-        let in_name = |Party { namespace, pod, workload, node, .. }: &&Party| match namespace {
+        let in_name = |Party { namespace, pod, workload, node, name, .. }: &&Party| match namespace {
             Some(namespace) => {
                 [pod, workload].into_iter().flatten().any(|name| format!("{namespace}/{name}").contains(text))
             }
-            None => node.as_ref().is_some_and(|node| node.contains(text)),
+            None => {
+                node.as_deref().or(name.as_ref().map(DomainName::as_str)).is_some_and(|it| it.contains(text))
+            }
         };
         self.parties.iter().any(in_name) || self.addresses.iter().any(|it| it.to_string().contains(text))
     }
@@ -73,7 +75,9 @@ impl Traffic<'_> {
                         || [&party.workload, &party.pod].iter().any(|own| is_called(party, own, name))
                 }
                 PartyKind::Node => party.node.as_ref() == Some(name),
-                PartyKind::Outside => name == "outside",
+                PartyKind::Outside => {
+                    name == "outside" || party.name.as_ref().is_some_and(|it| it.as_str() == name)
+                }
                 PartyKind::UnknownPod => false,
             }),
             Condition::Address(range) => self.addresses.iter().any(|address| range.contains(*address)),
@@ -124,7 +128,8 @@ impl Flow<'_> {
     /// Returns true if an edge counts this connection.
     pub fn belongs_to(&self, edge: &Edge) -> bool {
         let is_same = |end: &Party, party: &Party| {
-            (end.kind, &end.namespace, &end.workload) == (party.kind, &party.namespace, &party.workload)
+            (end.kind, &end.namespace, &end.workload, &end.name)
+                == (party.kind, &party.namespace, &party.workload, &party.name)
                 && (party.node.is_none() || end.node == party.node)
         };
         (self.protocol, self.destination.address.port()) == (edge.latest.protocol, edge.latest.server.port())

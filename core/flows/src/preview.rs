@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use tartan_api::explain::Verdict;
 use tartan_api::flows::{ConnectionKey, Decision, Party, PartyKind, StandIn};
 use tartan_api::verb::ClusterEndpointRow;
-use tartan_model::Cidr;
+use tartan_model::{Cidr, DomainName};
 
 use crate::{Edge, workload_name};
 
@@ -38,6 +38,8 @@ impl Pods {
                 workload: Some(workload_name(row.pod.name.as_str(), &row.labels)),
                 node: Some(row.node),
                 labels: row.labels,
+                name: None,
+                aliases: Vec::new(),
             };
             pods.used.extend(&row.addresses);
             pods.by_workload.entry(key(&party)).or_default().push((party, row.addresses));
@@ -68,6 +70,8 @@ pub struct Preview {
     /// For each connection, the index of its edge. An edge has one for each external address, and none if a pod is unknown.
     owners: Vec<usize>,
     edges: usize,
+    /// The DNS names of each edge's server.
+    names: Vec<Vec<DomainName>>,
     /// The position in `stand_ins` of the assumed pods of each workload.
     assumed: BTreeMap<WorkloadKey, Vec<usize>>,
     assumed_addresses: BTreeSet<IpAddr>,
@@ -75,7 +79,8 @@ pub struct Preview {
 
 impl Preview {
     pub fn new(pods: &Pods, edges: &[&Edge]) -> Preview {
-        let mut preview = Preview { edges: edges.len(), ..Preview::default() };
+        let names = edges.iter().map(|edge| edge.destination.names()).collect();
+        let mut preview = Preview { edges: edges.len(), names, ..Preview::default() };
         for (index, edge) in edges.iter().enumerate() {
             let ConnectionKey { protocol, client, server } = edge.latest;
             let variant = |other: &IpAddr| match edge.source.kind {
@@ -120,6 +125,11 @@ impl Preview {
                 }
             }
         }
+    }
+
+    /// Returns the DNS names of each connection's server.
+    pub fn names(&self) -> Vec<Vec<DomainName>> {
+        self.owners.iter().map(|owner| self.names.get(*owner).cloned().unwrap_or_default()).collect()
     }
 
     /// Drops the connections of assumed pods, which older agents cannot evaluate.

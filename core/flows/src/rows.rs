@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 use tartan_api::explain::{Side, Verdict};
 use tartan_api::flows::{DirectedRule, Outcome, Party, PartyKind};
-use tartan_model::{Path, ProtocolNumber};
+use tartan_model::{DomainName, Path, ProtocolNumber};
 
 use crate::{Edge, Flow, FlowEnd};
 
@@ -74,6 +74,12 @@ pub struct EndRow {
     pub kind: PartyKind,
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
+    /// The DNS name by which the client has looked up a server outside the cluster.
+    #[serde(default)]
+    pub name: Option<DomainName>,
+    /// The targets of that name's CNAME records.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub aliases: Vec<DomainName>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -132,6 +138,8 @@ impl FlowRow {
             node: party.node.clone(),
             kind: party.kind,
             labels: party.labels.clone(),
+            name: party.name.clone(),
+            aliases: party.aliases.clone(),
         };
         let service = (flow.target != flow.destination.address).then(|| service_name(flow.target));
         FlowRow {

@@ -1,4 +1,5 @@
-//! Writes NetworkPolicies that allow observed connections. Pods are selected by their labels, and only other ends by address.
+//! Writes NetworkPolicies that allow observed connections. Pods are selected by their labels, servers outside by their DNS name,
+//! and only other ends by address.
 
 mod yaml;
 
@@ -8,7 +9,7 @@ use std::net::IpAddr;
 use tartan_api::container::{COMPOSE_PROJECT, NAME_SERVERS};
 use tartan_api::explain::Side;
 use tartan_api::flows::{Party, PartyKind};
-use tartan_model::{Cidr, Family, Names, ProtocolNumber};
+use tartan_model::{Cidr, DomainName, Family, Names, ProtocolNumber};
 use tartan_objects::label::POD_NAME_LABEL;
 
 use crate::filter::DNS_PORT;
@@ -75,17 +76,26 @@ pub struct Policy {
     selector: Labels,
     /// The rules of each restricted direction, by the name of their peer.
     rules: BTreeMap<Side, BTreeMap<String, Rule>>,
+    /// The servers that are allowed by name, by protocol and port. They need a second policy, of Calico's kind.
+    names: BTreeMap<(u8, u16), BTreeSet<DomainName>>,
 }
 
 impl Policy {
-    /// Returns the policy as a YAML document.
-    pub fn to_yaml(&self) -> String {
-        yaml::document(self, "networking.k8s.io/v1", "NetworkPolicy")
+    /// Returns true if the policy has rules by DNS name.
+    pub fn has_names(&self) -> bool {
+        !self.names.is_empty()
+    }
+
+    /// Returns the policy as YAML documents. `api_version` is that of Calico's kinds.
+    pub fn to_yaml(&self, api_version: &str) -> String {
+        yaml::names_document(self, api_version, "NetworkPolicy")
+            + &yaml::document(self, "networking.k8s.io/v1", "NetworkPolicy")
     }
 
     /// Returns the policy as a staged policy of this API version.
     pub fn to_staged_yaml(&self, api_version: &str) -> String {
-        yaml::document(self, api_version, "StagedKubernetesNetworkPolicy")
+        yaml::names_document(self, api_version, "StagedNetworkPolicy")
+            + &yaml::document(self, api_version, "StagedKubernetesNetworkPolicy")
     }
 
     fn rule(&mut self, side: Side, name: String) -> &mut Rule {
@@ -164,6 +174,7 @@ impl<'a> Suggester<'a> {
             namespace: namespace.into(),
             name: "default-deny".into(),
             selector: Labels::new(),
+            names: BTreeMap::new(),
             rules,
         };
         let is_of_cluster = |edge: &Edge| edge.destination.kind == PartyKind::Pod || is_node_resolver(edge);
@@ -185,7 +196,7 @@ impl<'a> Suggester<'a> {
         let name = format!("{}-{word}-{prefix}{}-{port}{suffix}", display_name(subject), display_name(peer));
         let mut policy = self.empty_policy(subject, &name, &[side])?;
         self.add_rule(&mut policy, edge, side);
-        policy.rules.values().any(|rules| !rules.is_empty()).then_some(policy)
+        (policy.has_names() || policy.rules.values().any(|rules| !rules.is_empty())).then_some(policy)
     }
 
     fn policy_of_workload(&mut self, subject: &Party) -> Option<Policy> {
@@ -200,7 +211,13 @@ impl<'a> Suggester<'a> {
     fn empty_policy(&mut self, subject: &Party, name: &str, sides: &[Side]) -> Option<Policy> {
         let (namespace, selector) = (subject.namespace.clone()?, self.selector(subject));
         let rules = sides.iter().map(|side| (*side, BTreeMap::new())).collect();
-        (!selector.is_empty()).then(|| Policy { namespace, name: object_name(name), selector, rules })
+        (!selector.is_empty()).then(|| Policy {
+            namespace,
+            name: object_name(name),
+            selector,
+            rules,
+            names: BTreeMap::new(),
+        })
     }
 
     fn add_rule(&mut self, policy: &mut Policy, edge: &Edge, side: Side) {
@@ -218,6 +235,11 @@ impl<'a> Suggester<'a> {
             self.warnings.insert(format!(
                 "{protocol}{port} from {from} to {to} is left out: a NetworkPolicy cannot name that {what}"
             ));
+            return;
+        }
+        // A rule for a DNS server must not depend on a lookup.
+        if let Some(name) = peer.name.as_ref().filter(|_| side == Side::Egress && !is_dns(edge)) {
+            policy.names.entry(port).or_default().insert(name.clone());
             return;
         }
         let (name, peers) = match (side, peer.kind) {
@@ -379,7 +401,12 @@ fn rule_name(peer: &Party, edge: &Edge) -> String {
 }
 
 fn display_name(party: &Party) -> &str {
-    party.workload.as_deref().or(party.node.as_deref()).unwrap_or("outside")
+    party
+        .workload
+        .as_deref()
+        .or(party.node.as_deref())
+        .or(party.name.as_ref().map(DomainName::as_str))
+        .unwrap_or("outside")
 }
 
 /// Returns the name of a workload, a node or another party, for messages.
@@ -387,7 +414,7 @@ pub fn full_name(party: &Party) -> String {
     match (party.kind, &party.namespace, &party.node) {
         (PartyKind::Pod, Some(namespace), _) => format!("{namespace}/{}", display_name(party)),
         (PartyKind::Node, _, Some(node)) => format!("node {node}"),
-        (PartyKind::Outside, ..) => "outside".into(),
+        (PartyKind::Outside, ..) => display_name(party).into(),
         (_, _, Some(node)) => format!("an unknown pod on {node}"),
         (_, _, None) => "an unknown pod".into(),
     }

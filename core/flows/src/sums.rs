@@ -13,6 +13,8 @@ use crate::interner::Shared;
 /// first, so that a port scan cannot displace real traffic. Those of pods without labels follow, because every `docker run --rm`
 /// has a new name. The oldest sums are dropped next.
 const MAX_SUMS: usize = 8_192;
+/// A client with more sums of named servers, such as a crawler, loses them as early as a pod without labels.
+const MANY_NAMES: usize = 512;
 /// A sum with this many addresses may have had more.
 pub(crate) const MAX_ADDRESSES: usize = 17;
 
@@ -138,10 +140,15 @@ impl Sums {
     }
 
     fn make_room(&mut self) {
+        let mut named: HashMap<Shared<Party>, usize> = HashMap::new();
+        for key in self.all.keys().filter(|key| key.parties[1].name.is_some()) {
+            *named.entry(key.parties[0].clone()).or_default() += 1;
+        }
         let rank = |key: &SumKey, sum: &SumValue| {
+            let is_crawling = key.parties[1].name.is_some() && named.get(&key.parties[0]) > Some(&MANY_NAMES);
             let is_unlabeled =
                 |party: &Shared<Party>| party.kind == PartyKind::Pod && party.labels.is_empty();
-            (key.is_answered, !key.parties.iter().any(is_unlabeled), sum.totals.last)
+            (key.is_answered, !is_crawling && !key.parties.iter().any(is_unlabeled), sum.totals.last)
         };
         let mut ranks: Vec<(bool, bool, u64)> = self.all.iter().map(|(key, sum)| rank(key, sum)).collect();
         let (lower, limit, _) = ranks.select_nth_unstable(MAX_SUMS / 4);

@@ -58,6 +58,7 @@ codes! {
         PolicyNotInForce, PoolExhausted, RemovalFailed, StoreUnavailable, TooManyRemovedPools, WriteRefused,
     }
     Unhealthy {
+        DnsAnswersNotHeld,
         AddressInUseTwice, AgentNotRunning, BgpFilterMissing, BgpObjectsWithoutEffect, BlockTakenOver,
         BridgeFilterMissing, ChangeHeld, CniConfigMissing, CniPluginMissing, ExtraAddressesBlocked,
         ForeignCniConfig, ForeignRuleBlocksPods, HostInterfaceUnknown, HostPortTaken, IpPoolsOverlap,
@@ -78,7 +79,8 @@ codes! {
     Warning {
         AttachmentChanged, AuthorizerNameTaken, BgpFilterBypassed, BgpGatewayOffLink, BgpPasswordUnreadable,
         BgpPeerWithoutEffect, BorrowedAddressUnprotected, CalicoApiUnavailable, ContainerLabelsUnknown,
-        ContainerNameShared, ContainersStayedDown, DenialLogUnavailable, DockerDnsNotSet, DockerNetworkDiffers,
+        ContainerNameShared, ContainersStayedDown, DenialLogUnavailable, DnsAnswersMissed, DnsResolverNotTrusted,
+        DockerDnsNotSet, DockerNetworkDiffers,
         DockerNetworksNotIsolated, DockerUnreachable, EgressToNodeNotJudged, FamilyWithoutPool,
         FlowLogNotSaved, FlowtableBypassesPolicy, ForwardingUnfiltered, HttpRulesWithoutEffect, IpPoolSharedWithCalico,
         IpPoolWithoutEffect, IpsecUnusable, KernelLockedDown, LeftoverRuleNeeded, LoadBalancerFailed,

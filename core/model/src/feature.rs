@@ -3,7 +3,7 @@
 use crate::Node;
 
 /// The generation of object kinds and features that this release supports, which its nodes publish.
-pub const KNOWN_KINDS: u32 = 6;
+pub const KNOWN_KINDS: u32 = 7;
 
 /// A capability that agents of some releases lack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,6 +34,8 @@ pub enum Feature {
     ExtendedCalico,
     /// `spec.services` and `spec.serviceRanges`.
     Services,
+    /// Rules by DNS name, `spec.trustedResolvers` and `spec.lookupGraceSeconds`.
+    DnsNames,
 }
 
 impl Feature {
@@ -53,6 +55,7 @@ impl Feature {
             | Feature::Loans
             | Feature::ExtendedCalico => 5,
             Feature::Services => 6,
+            Feature::DnsNames => 7,
         }
     }
 

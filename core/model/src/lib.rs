@@ -6,6 +6,7 @@ mod address;
 mod bandwidth;
 mod condition;
 mod container;
+mod domain;
 mod encryption;
 mod feature;
 mod health;
@@ -27,6 +28,7 @@ pub use address::{AddressError, Cidr, Family, InterfaceAddress, Mac, Mtu, Port, 
 pub use bandwidth::{Bandwidth, RateLimit};
 pub use condition::{Code, Severity};
 pub use container::{Container, MAX_EXTRA_ADDRESSES, MAX_NAMES, NAME_SERVERS, Runtime};
+pub use domain::{DomainError, DomainName, DomainPattern, NameMatch, NameSet};
 pub use encryption::Encryption;
 pub use feature::{Feature, KNOWN_KINDS};
 pub use health::{CutTraffic, HealthState, HealthSummary, NodeCondition};

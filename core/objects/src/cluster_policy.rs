@@ -4,7 +4,7 @@
 //! newer CRD, and is parsed as `Unknown`. A rule that contains one fails closed, as the API specification requires.
 
 use serde::{Deserialize, Serialize};
-use tartan_model::Cidr;
+use tartan_model::{Cidr, DomainPattern};
 use thiserror::Error;
 
 use crate::calico::{Checked, Mistake, Resource, RuleAction, kind, nets};
@@ -16,8 +16,9 @@ use crate::written::unless_empty;
 /// Maximum value of `priority`.
 pub(crate) const MAX_PRIORITY: u16 = 1000;
 /// The error message for an invalid or unsupported peer.
-const PEERS: &str = "a peer must have exactly one of namespaces, pods or (in egress rules) networks or nodes; rules by DNS \
-     name (domainNames) are not supported yet";
+const PEERS: &str = "a peer must have exactly one of namespaces, pods or (in egress rules) networks, nodes or \
+     domainNames; write names as api.example.com or *.example.com";
+const NAMES_ONLY_ACCEPT: &str = "domainNames is allowed only in rules that accept traffic";
 const PROTOCOLS: &str = "a protocol must be one of tcp, udp or sctp with a destinationPort, or destinationNamedPort, and a range must not \
      start after its end";
 const NO_PEERS: &str = "a rule needs at least one peer; to match all pods, write {namespaces: {}}";
@@ -97,6 +98,8 @@ pub enum ClusterPeer {
     Networks(Vec<Cidr>),
     /// All addresses of the nodes with these labels. Only valid in egress rules.
     Nodes(LabelSelector),
+    /// The servers that the client has looked up by one of these names. Only valid in egress rules that allow.
+    Names(Vec<DomainPattern>),
     /// A kind of peer that this release does not support.
     Unknown,
 }
@@ -181,7 +184,7 @@ pub(crate) struct WrittenPeer {
     pub(crate) networks: Vec<Cidr>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) nodes: Option<LabelSelector>,
-    #[serde(deserialize_with = "nullable", skip_serializing)]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub(crate) domain_names: Vec<String>,
 }
 
@@ -312,6 +315,17 @@ impl From<WrittenPeer> for ClusterPeer {
         let WrittenPeer { namespaces, pods, networks, nodes, domain_names } = written;
         let names_pods = namespaces.is_some() || pods.is_some();
         match (ClusterSubject::try_from(WrittenSubject { namespaces, pods }), nodes) {
+            (_, None) if !domain_names.is_empty() && !names_pods && networks.is_empty() => {
+                // The API allows `*` only as the first label.
+                let parse = |name: &String| {
+                    name.parse().ok().filter(|_| !name.trim_start_matches("*.").contains('*'))
+                };
+                domain_names
+                    .iter()
+                    .map(parse)
+                    .collect::<Option<_>>()
+                    .map_or(ClusterPeer::Unknown, ClusterPeer::Names)
+            }
             _ if !domain_names.is_empty() => ClusterPeer::Unknown,
             (Ok(subject), None) if networks.is_empty() => ClusterPeer::Subject(subject),
             (Err(_), None) if !names_pods && !networks.is_empty() => ClusterPeer::Networks(networks),
@@ -340,6 +354,10 @@ impl From<ClusterPeer> for WrittenPeer {
             }
             ClusterPeer::Networks(networks) => WrittenPeer { networks, ..WrittenPeer::default() },
             ClusterPeer::Nodes(nodes) => WrittenPeer { nodes: Some(nodes), ..WrittenPeer::default() },
+            ClusterPeer::Names(names) => WrittenPeer {
+                domain_names: names.iter().map(ToString::to_string).collect(),
+                ..WrittenPeer::default()
+            },
             ClusterPeer::Unknown => WrittenPeer::default(),
         }
     }
@@ -400,6 +418,13 @@ impl Checked for ClusterNetworkPolicy {
     }
 }
 
+impl ClusterRule {
+    /// Returns true if the rule has the peer `domainNames`.
+    pub fn has_names(&self) -> bool {
+        self.peers.iter().any(|peer| matches!(peer, ClusterPeer::Names(_)))
+    }
+}
+
 impl ClusterPolicySpec {
     /// Returns true if a rule has the peer `nodes`.
     pub fn selects_nodes(&self) -> bool {
@@ -416,6 +441,8 @@ impl ClusterPolicySpec {
                     NO_PEERS
                 } else if rule.peers.contains(&ClusterPeer::Unknown) {
                     PEERS
+                } else if rule.has_names() && rule.action != RuleAction::Allow {
+                    NAMES_ONLY_ACCEPT
                 } else if rule.protocols.contains(&ClusterProtocol::Unknown) {
                     protocols
                 } else {

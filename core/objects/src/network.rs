@@ -34,6 +34,8 @@ pub const CONFIRM: &str = "tartan.dev/confirm";
 pub const OMITTED_SETTINGS: &str = "tartan.dev/omitted-settings";
 /// The default VXLAN port. The Linux kernel and flannel use this port instead of IANA's 4789.
 pub const VXLAN_PORT: u16 = 8472;
+/// The default of `lookupGraceSeconds`.
+pub const LOOKUP_GRACE_SECONDS: u32 = 600;
 /// Maximum number of pools in a network.
 pub const MAX_POOLS: usize = 64;
 /// Maximum number of ranges in `masqueradeExempt`.
@@ -162,6 +164,13 @@ pub struct Spec {
     /// overlaps it, and fd74:6172:7461:5e::/112.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service_ranges: Option<Vec<Cidr>>,
+    /// The DNS servers whose answers count for rules by name, by the addresses that pods ask.
+    /// Default: in Kubernetes, the Service `kube-dns` and 169.254.20.10; elsewhere, Tartan's and the host's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trusted_resolvers: Option<Vec<IpAddr>>,
+    /// How long a rule by name still allows an address after the TTL of its DNS answer has passed. Default: 600.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lookup_grace_seconds: Option<u32>,
 }
 
 /// The source address of a node's own connections to pods on the path `direct`.
@@ -338,6 +347,10 @@ pub struct Network {
     pub services: bool,
     /// The configured ranges for the addresses of Services.
     pub service_ranges: Vec<Cidr>,
+    /// The configured DNS servers whose answers count for rules by name. Empty for the default.
+    pub trusted_resolvers: Vec<IpAddr>,
+    /// How long a rule by name allows an address after its TTL.
+    pub lookup_grace_seconds: u32,
     /// Whether nodes may forward established flows through the BPF flow cache.
     pub fast_path: FastPath,
     /// True if nodes record the pods' connections in the flow log.
@@ -394,6 +407,8 @@ pub enum NetworkError {
     ServiceRange(Cidr),
     #[error("spec.serviceRanges has no effect without Services; set services: true")]
     RangesWithoutServices,
+    #[error("spec.trustedResolvers is empty; list addresses, or remove the key to use the default")]
+    NoResolvers,
 }
 
 impl ClusterNetwork {
@@ -429,6 +444,11 @@ impl ClusterNetwork {
             service_mesh: spec.service_mesh.unwrap_or(false),
             services: spec.services.unwrap_or(false),
             service_ranges: spec.service_ranges.clone().unwrap_or_default(),
+            trusted_resolvers: match &spec.trusted_resolvers {
+                Some(list) if list.is_empty() => return Err(NetworkError::NoResolvers),
+                list => list.clone().unwrap_or_default(),
+            },
+            lookup_grace_seconds: spec.lookup_grace_seconds.unwrap_or(LOOKUP_GRACE_SECONDS),
             fast_path: spec.fast_path.unwrap_or_default(),
             flow_log: spec.flow_log.unwrap_or_default(),
             node_source_address: spec.node_source_address.unwrap_or_default(),

@@ -74,6 +74,24 @@ impl PolicyObject {
         }
     }
 
+    /// Returns true if the object has DNS names, in a rule or as a network set.
+    pub fn has_dns_names(&self) -> bool {
+        let egress = match self {
+            PolicyObject::CalicoNetworkPolicy(policy) => &policy.spec.egress,
+            PolicyObject::GlobalNetworkPolicy(policy) => &policy.spec.egress,
+            PolicyObject::StagedNetworkPolicy(policy) => &policy.spec.egress,
+            PolicyObject::StagedGlobalNetworkPolicy(policy) => &policy.spec.egress,
+            PolicyObject::NetworkSet(set) => return !set.spec.allowed_egress_domains.is_empty(),
+            PolicyObject::GlobalNetworkSet(set) => return !set.spec.allowed_egress_domains.is_empty(),
+            other => {
+                return other
+                    .cluster_policy()
+                    .is_some_and(|spec| spec.egress.iter().any(|rule| rule.has_names()));
+            }
+        };
+        egress.iter().any(|rule| rule.has_domains())
+    }
+
     /// Returns the reason why Calico and `tartan apply` reject this object, if any. An object that is already stored
     /// stays in force despite the error.
     pub fn rejection_reason(&self) -> Option<String> {

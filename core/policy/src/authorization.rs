@@ -264,7 +264,7 @@ fn client(source: &Source, namespace: &Name) -> Client {
     });
     let nets = (!source.ip_blocks.is_empty()).then(|| source.ip_blocks.clone());
     let not_nets = source.not_ip_blocks.clone();
-    let remote = PeerMatch { selector, not_selector, nets, not_nets, pods_only: true };
+    let remote = PeerMatch { names: None, selector, not_selector, nets, not_nets, pods_only: true };
     Client { remote, certificate, needs_istio }
 }
 

@@ -224,8 +224,11 @@ fn remote(end: &EntityRule, namespace: Option<&Name>) -> Option<PeerMatch> {
         not_selector,
         nets: (!end.nets.is_empty()).then(|| end.nets.clone()),
         not_nets: end.not_nets.clone(),
-        pods_only: false,
+        ..PeerMatch::default()
     };
+    if !end.domains.is_empty() {
+        return Some(crate::names::peer(&end.domains, &remote.ranges()));
+    }
     (remote != PeerMatch::default()).then_some(remote)
 }
 

@@ -13,7 +13,9 @@ use crate::Selector;
 use crate::form::{Action, PeerMatch, Policy, PolicyId, PortSet, Ports, Rule, Stage, Tier, Traffic};
 use crate::kubernetes::{of_namespaces, pods, pods_with, traffic};
 use crate::labels::{BACKENDS, NAMESPACE, NODES};
+use crate::names;
 use crate::ports::WITH_PORTS;
+use crate::ranges::AddressRanges;
 
 /// Returns the name of the policy's tier.
 pub(crate) fn tier_of(spec: &ClusterPolicySpec) -> &'static str {
@@ -51,6 +53,7 @@ pub(crate) fn count_unsupported_rules(spec: &ClusterPolicySpec) -> usize {
 fn is_supported(rule: &ClusterRule) -> bool {
     !rule.peers.is_empty()
         && !rule.peers.contains(&ClusterPeer::Unknown)
+        && (rule.action == RuleAction::Allow || !rule.has_names())
         && !rule.protocols.contains(&ClusterProtocol::Unknown)
 }
 
@@ -89,6 +92,7 @@ fn remote(peer: &ClusterPeer) -> Option<PeerMatch> {
             let selector = Selector::Is(BACKENDS.into(), NODES.into()).and(pods(labels));
             Some(PeerMatch { selector: Some(selector), ..PeerMatch::default() })
         }
+        ClusterPeer::Names(patterns) => Some(names::peer(patterns, &AddressRanges::everything())),
         ClusterPeer::Unknown => None,
     }
 }

@@ -168,14 +168,20 @@ impl PeerDefinition {
         if let Some(family) = family {
             let nets = remote.nets.get_or_insert_with(|| vec![Cidr::everything(family)]);
             nets.retain(|net| net.family() == family);
+            if let Some(names) = remote.names.as_mut().map(Arc::make_mut) {
+                names.ranges =
+                    names.ranges.iter().copied().filter(|(first, _)| Family::of(*first) == family).collect();
+            }
         }
-        let can_match = remote.nets.as_ref().is_none_or(|nets| !nets.is_empty());
+        // Servers outside the cluster have no named ports.
+        remote.names.take_if(|_| port.is_some());
+        let can_match = remote.names.is_some() || remote.nets.as_ref().is_none_or(|nets| !nets.is_empty());
         can_match.then_some(PeerDefinition { remote, port, not_ports })
     }
 
     /// Returns true if the condition matches any peer.
     pub(crate) fn matches_any_peer(&self) -> bool {
-        let PeerMatch { selector, not_selector, nets, not_nets, pods_only: _ } = &self.remote;
+        let PeerMatch { selector, not_selector, nets, not_nets, pods_only: _, names: _ } = &self.remote;
         selector.is_none()
             && not_selector.is_none()
             && nets.is_none()

@@ -1,6 +1,8 @@
 //! Explains why a connection is allowed or denied, by evaluating the policies rule by rule instead of using the
 //! compiled tables.
 
+use tartan_model::DomainName;
+
 use crate::Selector;
 use crate::engine::{Engine, Key, with_optimistic_tiers};
 use crate::form::{Action, Direction, Policy, PolicyId, Rule, Stage, StageVerdict, TierDefault, Verdict};
@@ -52,12 +54,17 @@ impl<K: Key> Engine<K> {
     /// The engine does not know which interfaces a connection crosses, so host endpoint policies for forwarded traffic
     /// are not included. Use [`Engine::explain_host`] for those.
     pub fn explain(&self, flow: &Flow) -> Explanation {
-        self.explain_sides(flow, &[Direction::Egress, Direction::Ingress], None)
+        self.explain_sides(flow, &[Direction::Egress, Direction::Ingress], None, &[])
     }
 
     /// Explains a connection using only the client's egress policies or only the server's ingress policies.
     pub fn explain_side(&self, flow: &Flow, direction: Direction) -> Explanation {
-        self.explain_sides(flow, &[direction], None)
+        self.explain_named(flow, direction, &[])
+    }
+
+    /// Like [`Engine::explain_side`], for a server that the client has looked up by these names.
+    pub fn explain_named(&self, flow: &Flow, direction: Direction, names: &[DomainName]) -> Explanation {
+        self.explain_sides(flow, &[direction], None, names)
     }
 
     /// Explains why a specific request on a connection is allowed or denied.
@@ -67,7 +74,7 @@ impl<K: Key> Engine<K> {
         certificate: &Certificate,
         call: &ProxyRequest,
     ) -> Explanation {
-        self.explain_sides(flow, &[Direction::Egress, Direction::Ingress], Some((certificate, call)))
+        self.explain_sides(flow, &[Direction::Egress, Direction::Ingress], Some((certificate, call)), &[])
     }
 
     /// Explains why a pod's connection is allowed or denied at a host endpoint of the pod's node. `direction` is
@@ -115,14 +122,23 @@ impl<K: Key> Engine<K> {
         all
     }
 
-    fn explain_sides(&self, flow: &Flow, directions: &[Direction], query: RequestQuery<'_>) -> Explanation {
+    fn explain_sides(
+        &self,
+        flow: &Flow,
+        directions: &[Direction],
+        query: RequestQuery<'_>,
+        names: &[DomainName],
+    ) -> Explanation {
         let mut all = Explanation::allowed();
         if flow.client == flow.server {
             return all;
         }
         for matchers in directions.iter().flat_map(|direction| self.matchers(flow, *direction)) {
-            let explainers =
-                matchers.into_iter().map(|matcher| Explainer { matcher, query, steps: Vec::new() });
+            let explainers = matchers.into_iter().map(|matcher| Explainer {
+                matcher: RuleMatcher { names, ..matcher },
+                query,
+                steps: Vec::new(),
+            });
             // If two pods claim the peer's address, the real owner is unknown, so the stricter verdict wins.
             let strictest = explainers.filter_map(Explainer::evaluate).max_by_key(|(verdict, _)| *verdict);
             let Some((verdict, steps)) = strictest else { continue };

@@ -3,11 +3,12 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::hash::{Hash, Hasher};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::Serialize;
-use tartan_model::{Cidr, Family, Name, ObjectName, Order};
+use tartan_model::{Cidr, Family, Name, NameMatch, ObjectName, Order};
 pub use tartan_model::{Direction, Stage, StageVerdict, Verdict};
 use tartan_objects::calico::RuleAction;
 use tartan_objects::http::RequestMatch;
@@ -202,6 +203,11 @@ impl Rule {
         self.request.is_some() || self.certificate.is_some()
     }
 
+    /// Returns the rule's conditions on the name by which the client has looked up the server.
+    pub fn names(&self) -> impl Iterator<Item = &Arc<NameMatch>> {
+        self.peers.iter().flatten().filter_map(|peer| peer.names.as_ref())
+    }
+
     /// Returns true if the rule takes part in the verdict for a connection, where the request and certificate are
     /// unknown.
     ///
@@ -311,7 +317,7 @@ impl Ports {
 }
 
 /// Match conditions for one end of a connection. All conditions must hold. The default matches any address.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PeerMatch {
     /// The address must belong to an endpoint or network set that this selector matches.
     pub selector: Option<Selector>,
@@ -323,6 +329,17 @@ pub struct PeerMatch {
     pub not_nets: Vec<Cidr>,
     /// If true, selectors and named ports match only pods, and ignore network sets and host endpoints.
     pub pods_only: bool,
+    /// Servers that match regardless of the other conditions, because the client has looked them up by these names.
+    pub names: Option<Arc<NameMatch>>,
+}
+
+/// Kernel objects are named by this hash, so a condition without names has the same one as in earlier releases.
+impl Hash for PeerMatch {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        let PeerMatch { selector, not_selector, nets, not_nets, pods_only, names } = self;
+        (selector, not_selector, nets, not_nets, pods_only).hash(state);
+        names.iter().for_each(|names| names.hash(state));
+    }
 }
 
 impl PeerMatch {

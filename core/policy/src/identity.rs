@@ -317,7 +317,7 @@ impl<'a> IdentityBuilder<'a> {
             self.tiers.iter().map(|tier| TierDefinition::new(end(tier))).collect();
         for instance in instances() {
             if let Some(tier) = tiers.get_mut(instance.tier) {
-                tier.add(instance.rule.action, instance.peers());
+                tier.add(instance.rule.action, instance.peers(self.context));
             }
         }
         Some(self.context.define(tiers))
@@ -326,11 +326,18 @@ impl<'a> IdentityBuilder<'a> {
 
 impl RuleInstance<'_> {
     /// Returns the rule's peer conditions, or `None` if the rule matches any peer.
-    fn peers(&self) -> Option<BTreeSet<Arc<PeerDefinition>>> {
+    fn peers(&self, context: IdentityContext<'_>) -> Option<BTreeSet<Arc<PeerDefinition>>> {
         let any_peer = [PeerMatch::default()];
         let remotes = self.rule.peers.as_deref().unwrap_or(&any_peer);
-        let define_peer =
-            |remote| PeerDefinition::new(remote, self.family, self.name.clone(), self.not_names.clone());
+        // Only a pod's own node sees its lookups.
+        let has_lookups = context.stage == Stage::Local && !context.is_remote;
+        let define = |remote: &PeerMatch| {
+            PeerDefinition::new(remote, self.family, self.name.clone(), self.not_names.clone())
+        };
+        let define_peer = |remote: &PeerMatch| match remote.names {
+            Some(_) if !has_lookups => define(&PeerMatch { names: None, ..remote.clone() }),
+            _ => define(remote),
+        };
         let peers: Vec<PeerDefinition> = remotes.iter().filter_map(define_peer).collect();
         let is_all = peers.iter().any(PeerDefinition::matches_any_peer);
         (!is_all).then(|| peers.into_iter().map(Arc::new).collect())

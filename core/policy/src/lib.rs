@@ -28,6 +28,7 @@
 //!   *entry* for each pod address whose verdict differs from these defaults. Identities share equal peer sets.
 //! - An **address set** holds the addresses of the network sets that a rule selects. Peer sets refer to it by ID, so
 //!   that a large network set is not copied into each of them.
+//! - A **name set** holds the DNS names that a rule allows. The agent learns their addresses for each pod.
 //!
 //! For example, the policy "web pods accept TCP port 80 from frontend pods" gives all web pods one ingress identity.
 //! That identity has one port class, TCP 80, whose peer set has an "allow" entry for each frontend pod and denies other
@@ -59,6 +60,7 @@ mod index;
 mod kubernetes;
 mod labels;
 mod mismatch;
+mod names;
 mod network_sets;
 mod occupant;
 mod peer_set;
@@ -77,6 +79,6 @@ mod waypoint;
 pub use engine::{
     Changes, DEFAULT_ALLOW, Engine, HostIdentity, Identity, IdentityId, Key, PeerSetId, PortClass,
 };
-pub use peer_set::{PeerSetView, PeerTier, RangeVerdict};
+pub use peer_set::{PeerLookup, PeerSetView, PeerTier, RangeVerdict};
 pub use rulebook::{AddressSignature, CacheInvalidation, PolicyWarning, Rulebook, host_endpoint};
 pub use tartan_selector::{Labels, MAX_LENGTH, Selector, SelectorError};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use tartan_model::{Cidr, Direction, Family, ProtocolNumber};
+use tartan_model::{Cidr, Direction, DomainName, Family, ProtocolNumber};
 
 use crate::engine::{Engine, Key};
 use crate::explain::{Flow, Step};
@@ -28,9 +28,10 @@ pub struct Mismatch {
 
 impl<K: Key> Engine<K> {
     /// Returns why the rule of a step does not match. Returns `None` if it does, or if it is not one of the user's rules.
-    pub fn mismatch(&self, flow: &Flow, step: &Step) -> Option<Mismatch> {
+    pub fn mismatch(&self, flow: &Flow, step: &Step, names: &[DomainName]) -> Option<Mismatch> {
         let policy = self.enforced_policies().find(|policy| policy.id == step.policy)?;
-        let matcher = self.matchers(flow, step.direction).into_iter().flatten().next()?;
+        let matcher =
+            RuleMatcher { names, ..self.matchers(flow, step.direction).into_iter().flatten().next()? };
         let rules = policy.rules(step.direction)?.iter().filter(|rule| Some(rule.number) == step.rule);
         // One written rule may have expanded into several. The one that comes closest explains most.
         let all: Option<Vec<Mismatch>> = rules.map(|rule| Mismatch::of(&matcher, rule)).collect();
@@ -56,8 +57,12 @@ impl Mismatch {
             let mismatch = Mismatch::of_end(own, std::slice::from_ref(wanted));
             return single(format!("a {end} with {}", listed(&mismatch.wanted)), mismatch.found, 1);
         }
-        if let Some(peers) = rule.peers.as_ref().filter(|peers| !peers.iter().any(|peer| other.matches(peer)))
+        if let Some(peers) =
+            rule.peers.as_ref().filter(|peers| !peers.iter().any(|peer| matcher.matches_peer(peer)))
         {
+            if rule.names().next().is_some() {
+                return Some(Mismatch::of_names(matcher, rule));
+            }
             return Some(Mismatch::of_end(other, peers));
         }
         let protocol = ProtocolNumber(flow.protocol);
@@ -72,6 +77,21 @@ impl Mismatch {
             return single(format!("any protocol but {protocol}"), found, 3);
         }
         Some(Mismatch { wanted: rule.traffic.iter().flatten().map(traffic).collect(), found, progress: 3 })
+    }
+
+    /// Describes why a server matches none of a rule's names.
+    fn of_names<K>(RuleMatcher { names, other, .. }: &RuleMatcher<'_, K>, rule: &Rule) -> Mismatch {
+        let wanted =
+            rule.names().flat_map(|it| it.patterns()).map(|pattern| format!("name {pattern}")).collect();
+        let found = match names.first() {
+            Some(_) if rule.names().any(|it| it.has_name(names)) => {
+                format!("the rule excludes {}", other.address)
+            }
+            Some(name) => format!("this is {name}"),
+            None if other.pod.is_some() => "names do not match pods".into(),
+            None => "the pod has no valid lookup of this address".into(),
+        };
+        Mismatch { wanted, found, progress: 2 }
     }
 
     /// Describes why one end of the connection matches none of the alternatives.

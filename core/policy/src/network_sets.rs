@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tartan_model::{Cidr, Name, ObjectName};
+use tartan_model::{Cidr, DomainPattern, Name, ObjectName};
 use tartan_objects::label::Labels;
 use tartan_objects::object::PolicyObjectKind;
 
@@ -41,6 +41,8 @@ pub(crate) struct NetworkSet {
     /// Named ports. Only host endpoints have any.
     pub(crate) ports: Vec<NamedPort>,
     pub(crate) addresses: AddressRanges,
+    /// The names of `allowedEgressDomains`.
+    pub(crate) domains: Vec<DomainPattern>,
 }
 
 /// All network sets, indexed by selector and by address.
@@ -95,6 +97,7 @@ impl NetworkSet {
             namespace: None,
             labels: Arc::new(labels),
             backends: Some(NODES.into()),
+            domains: Vec::new(),
             ports: Vec::new(),
             addresses: AddressRanges::of(addresses.iter().copied().map(Cidr::host)),
         }
@@ -251,6 +254,12 @@ impl<K: Clone + Ord> NetworkSets<K> {
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &NetworkSet> {
         self.sets.iter().map(|(_, set)| set)
+    }
+
+    /// Returns the sets of NetworkSet and GlobalNetworkSet objects.
+    pub(crate) fn of_objects(&self) -> impl Iterator<Item = &NetworkSet> {
+        let objects = self.slots.iter().take_while(|(key, _)| matches!(key, SetKey::Object(..)));
+        objects.filter_map(|(_, slot)| self.sets.get(*slot))
     }
 
     /// Returns the sets that contain an address.

@@ -9,13 +9,14 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use tartan_model::{Cidr, Family};
+use tartan_model::{Cidr, Family, NameSet};
 
 use crate::Selector;
 use crate::address_sets::{AddressSetId, AddressSets, PeerDefinitions};
 use crate::definition::{PeerDefinition, PeerSetDefinition, RuleDefinition};
 use crate::form::{Action, Direction, Endpoint, NamedPort, StageVerdict, TierDefault};
 use crate::index::SelectorId;
+use crate::names;
 use crate::network_sets::{NetworkSets, SetsAtAddress};
 use crate::ranges::{AddressRanges, Point, split_at_boundaries};
 
@@ -52,10 +53,25 @@ pub struct PeerSetView<'a> {
 /// The rules of one tier, compiled into a sequence of address set lookups.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerTier {
-    /// Address set IDs in lookup order, each with the verdict for its members. `None` continues with the next tier.
-    pub steps: Vec<(u64, Option<StageVerdict>)>,
+    /// The sets in lookup order, each with the verdict for its members. `None` continues with the next tier.
+    pub steps: Vec<(PeerLookup, Option<StageVerdict>)>,
     /// The verdict for addresses in none of the sets. `None` continues with the next tier.
     pub end: Option<StageVerdict>,
+}
+
+/// A set in which a tier looks up the peer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PeerLookup<A = u64> {
+    /// The address set with this ID.
+    Addresses(A),
+    /// The addresses that the client has looked up by these names.
+    Names(Arc<NameSet>),
+}
+
+impl PeerLookup {
+    pub fn address_set(&self) -> Option<u64> {
+        if let PeerLookup::Addresses(id) = self { Some(*id) } else { None }
+    }
 }
 
 /// A peer set's verdicts for addresses that belong to no pod. [`PeerSetView`] describes the fields.
@@ -69,7 +85,12 @@ pub(crate) struct NonPodVerdicts {
 impl NonPodVerdicts {
     /// Returns the IDs of the address sets that the tiers look up. An ID can occur more than once.
     pub(crate) fn address_sets(&self) -> impl Iterator<Item = AddressSetId> {
-        self.tiers.iter().flat_map(|tier| &tier.steps).map(|(id, _)| *id)
+        self.tiers.iter().flat_map(|tier| &tier.steps).filter_map(|(set, _)| set.address_set())
+    }
+
+    pub(crate) fn name_sets(&self) -> impl Iterator<Item = &Arc<NameSet>> {
+        let steps = self.tiers.iter().flat_map(|tier| &tier.steps);
+        steps.filter_map(|(set, _)| if let PeerLookup::Names(names) = set { Some(names) } else { None })
     }
 
     /// Returns the verdict that `ranges` and `otherwise` give an address.
@@ -276,7 +297,9 @@ impl CompiledPeerSet {
     /// A peer set that is evaluated only for local pods needs no address sets, because the pods' own entries already
     /// account for network sets.
     pub(crate) fn plan(&self) -> VerdictPlan {
-        let by_ranges = self.peers.iter().all(|peer| peer.scope != NonPodScope::Sets);
+        let has_names =
+            |peer: &CompiledPeer| peer.condition.as_ref().is_some_and(|it| it.remote.names.is_some());
+        let by_ranges = self.peers.iter().all(|peer| peer.scope != NonPodScope::Sets && !has_names(peer));
         if self.definition.local_peers_only || by_ranges {
             return VerdictPlan::Ranges(self.verdicts_by_range());
         }
@@ -319,10 +342,13 @@ impl CompiledPeerSet {
         self.verdict(&matching)
     }
 
-    /// Returns the verdict for an address that belongs to no pod.
+    /// Returns the verdict for an address that belongs to no pod, and that the client has not looked up.
     pub(crate) fn evaluate_address(&self, address: IpAddr, sets: &AddressSets) -> StageVerdict {
         for tier in &self.non_pod.tiers {
-            let step = tier.steps.iter().find(|(id, _)| sets.contains(*id, address));
+            let step = tier
+                .steps
+                .iter()
+                .find(|(set, _)| set.address_set().is_some_and(|id| sets.contains(id, address)));
             if let Some(verdict) = step.map_or(tier.end, |(_, verdict)| *verdict) {
                 return verdict;
             }
@@ -390,7 +416,7 @@ pub(crate) enum VerdictPlan {
 
 /// A [`PeerTier`] that holds the definitions of its address sets instead of their IDs.
 pub(crate) struct TierPlan {
-    steps: Vec<(PeerDefinitions, Option<StageVerdict>)>,
+    steps: Vec<(PeerLookup<PeerDefinitions>, Option<StageVerdict>)>,
     end: Option<StageVerdict>,
 }
 
@@ -401,10 +427,11 @@ impl TierPlan {
         if rule.peers.is_none() {
             self.end = verdict;
         } else if peers.len() > MAX_SETS_PER_RULE {
-            self.steps.push((peers, verdict));
+            self.steps.push((PeerLookup::Addresses(peers), verdict));
         } else {
-            self.steps.extend(peers.into_iter().map(|peer| (PeerDefinitions::from([peer]), verdict)));
+            self.steps.extend(peers.into_iter().map(|peer| (PeerLookup::Addresses([peer].into()), verdict)));
         }
+        self.steps.extend(names::set_of(rule).map(|names| (PeerLookup::Names(names), verdict)));
     }
 
     /// Returns true if every lookup gives a final verdict and all other addresses continue to the next tier. Such a
@@ -421,7 +448,11 @@ impl TierPlan {
 
     /// Converts the plan into a [`PeerTier`], calling `id` to get the ID of each address set.
     pub(crate) fn with_ids(self, mut id: impl FnMut(&PeerDefinitions) -> AddressSetId) -> PeerTier {
-        let steps = self.steps.iter().map(|(peers, verdict)| (id(peers), *verdict)).collect();
+        let step = |(set, verdict)| match set {
+            PeerLookup::Addresses(peers) => (PeerLookup::Addresses(id(&peers)), verdict),
+            PeerLookup::Names(names) => (PeerLookup::Names(names), verdict),
+        };
+        let steps = self.steps.into_iter().map(step).collect();
         PeerTier { steps, end: self.end }
     }
 }
@@ -457,7 +488,9 @@ impl CompiledPeer {
         let declares_port = port.as_ref().is_some_and(declares);
         let excludes = matches_any_set(self.sets.not_selector) || condition.not_ports.iter().any(declares);
         self.uses_sets = is_selected || declares_port || excludes;
-        self.scope = if selector.is_some() && !is_selected || port.is_some() && !declares_port {
+        let has_no_nets = condition.remote.nets.as_ref().is_some_and(Vec::is_empty);
+        self.scope = if has_no_nets || selector.is_some() && !is_selected || port.is_some() && !declares_port
+        {
             NonPodScope::None
         } else if self.uses_sets {
             NonPodScope::Sets

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use tartan_model::Family;
+use tartan_model::{DomainName, Family};
 
 use crate::engine::{Engine, Key};
 use crate::flow::Flow;
@@ -23,6 +23,8 @@ pub(crate) struct RuleMatcher<'a, K> {
     pub(crate) flow: Flow,
     pub(crate) own: Occupant<'a>,
     pub(crate) other: Occupant<'a>,
+    /// The names by which the client has looked up the server.
+    pub(crate) names: &'a [DomainName],
 }
 
 impl<K: Key> Engine<K> {
@@ -69,6 +71,7 @@ impl<K: Key> Engine<K> {
             flow: *flow,
             own: own.clone(),
             other,
+            names: &[],
         };
         self.occupants(other).into_iter().map(matcher).collect()
     }
@@ -109,7 +112,13 @@ impl<'a, K: Key> RuleMatcher<'a, K> {
         rule.family.is_none_or(|family| family == Family::of(self.flow.client))
             && rule.not_protocol != Some(self.flow.protocol)
             && rule.own.as_ref().is_none_or(|own| self.own.matches(own))
-            && remotes.iter().any(|remote| self.other.matches(remote) && self.matches_ports(rule, remote))
+            && remotes.iter().any(|remote| self.matches_peer(remote) && self.matches_ports(rule, remote))
+    }
+
+    /// Returns true if the peer meets a condition, by its address or by its name.
+    pub(crate) fn matches_peer(&self, remote: &PeerMatch) -> bool {
+        self.other.matches(remote)
+            || remote.names.as_ref().is_some_and(|it| it.matches(self.names, self.other.address))
     }
 
     /// Returns true if the rule restricts the client port for this connection's protocol.

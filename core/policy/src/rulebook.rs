@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
-use tartan_model::{Name, ObjectName, Order, PolicyName};
+use tartan_model::{DomainName, Name, ObjectName, Order, PolicyName};
 use tartan_objects::calico::{RuleAction, StagedAction, TierSpec};
 use tartan_objects::label::Labels;
 use tartan_objects::object::{PolicyObject, PolicyObjectKind};
@@ -27,7 +27,7 @@ use crate::labels::LabelMap;
 use crate::network_sets::{NetworkSet, SetKey};
 use crate::ranges::AddressRanges;
 use crate::services::Services;
-use crate::{authorization, calico, cluster_policy, kubernetes};
+use crate::{authorization, calico, cluster_policy, kubernetes, names};
 
 pub use self::criteria::AddressSignature;
 pub use self::invalidation::CacheInvalidation;
@@ -71,6 +71,8 @@ struct Stale {
     sets: BTreeSet<(PolicyObjectKind, ObjectName)>,
     /// True if service mesh support was switched on or off.
     service_mesh: bool,
+    /// True if rules may select other network sets with DNS names than before.
+    names: bool,
 }
 
 impl<K> Default for Rulebook<K> {
@@ -170,6 +172,9 @@ impl<K: Key> Rulebook<K> {
     /// Sets a namespace's labels. None means that the Namespace object does not exist.
     pub fn set_namespace(&mut self, name: &Name, labels: Option<LabelMap>) -> Changes<K> {
         if self.engine.namespace(name) != labels.as_ref() {
+            let is_in_namespace = |set: &NetworkSet| set.namespace.as_ref() == Some(name);
+            self.stale.names |=
+                self.engine.sets_if_any_has_names().iter().any(|(set, _)| is_in_namespace(set));
             self.invalidation = CacheInvalidation::All;
         }
         self.engine.set_namespace(name, labels)
@@ -237,7 +242,7 @@ impl<K: Key> Rulebook<K> {
     /// Applies all pending changes to the engine, and returns the parts of the compiled state that changed.
     pub fn settle(&mut self) -> Changes<K> {
         let mut changes = Changes::none();
-        let stale = std::mem::take(&mut self.stale);
+        let mut stale = std::mem::take(&mut self.stale);
         if stale != Stale::default() {
             self.invalidation = CacheInvalidation::All;
         }
@@ -246,16 +251,24 @@ impl<K: Key> Rulebook<K> {
             self.criteria = OnceLock::new();
             changes.extend(self.settle_backends());
         }
+        let has_names =
+            |engine: &Engine<K>| !stale.sets.is_empty() && !engine.sets_if_any_has_names().is_empty();
+        let had_names = has_names(&self.engine);
         for (kind, name) in &stale.sets {
             let set = self.object(*kind, name).and_then(|object| network_set(object));
             changes.extend(self.engine.set_network_set(&SetKey::Object(*kind, name.clone()), set));
         }
+        stale.names |= had_names || has_names(&self.engine);
         let (policies, profiles) = self.affected(stale);
         for name in &profiles {
             changes.extend(self.settle_profile(name));
         }
-        for id in &policies {
-            let policy = self.policy(id);
+        let mut translated: Vec<Option<Policy>> = policies.iter().map(|id| self.policy(id)).collect();
+        if !translated.is_empty() {
+            let sets = self.engine.sets_if_any_has_names();
+            translated.iter_mut().flatten().for_each(|policy| names::add_from_sets(policy, &sets));
+        }
+        for (id, policy) in policies.iter().zip(translated) {
             self.engine.put_policy(id, policy);
         }
         changes.extend(self.engine.settle());
@@ -300,8 +313,9 @@ impl<K: Key> Rulebook<K> {
     }
 
     /// Explains a connection using only the client's egress policies or only the server's ingress policies.
-    pub fn explain_side(&self, flow: &Flow, direction: Direction) -> Explanation {
-        self.engine.explain_side(flow, direction)
+    /// `names` are those by which the client has looked up the server.
+    pub fn explain_side(&self, flow: &Flow, direction: Direction, names: &[DomainName]) -> Explanation {
+        self.engine.explain_named(flow, direction, names)
     }
 
     /// Returns a copy of the rulebook in which staged policies are enforced. Returns None if no staged policy sets or
@@ -323,7 +337,7 @@ impl<K: Key> Rulebook<K> {
 
     /// Returns the policies and profiles that must be translated again because of these changes.
     fn affected(&self, stale: Stale) -> (BTreeSet<PolicyId>, BTreeSet<Name>) {
-        let Stale { mut policies, tiers, mut profiles, services, service_mesh, .. } = stale;
+        let Stale { mut policies, tiers, mut profiles, services, service_mesh, names, .. } = stale;
         if tiers.contains(Tier::DEFAULT) {
             let names = self.network_policies.keys();
             policies.extend(names.map(|PolicyName { namespace, name }| PolicyId {
@@ -332,13 +346,13 @@ impl<K: Key> Rulebook<K> {
                 kind: Kind::NetworkPolicy,
             }));
         }
-        if tiers.is_empty() && services.is_empty() && !service_mesh {
+        if tiers.is_empty() && services.is_empty() && !service_mesh && !names {
             return (policies, profiles);
         }
         for ((kind, name), object) in &self.objects {
             let names_service = !services.is_empty() && !services_of(object).is_disjoint(&services);
             match tier_of(object) {
-                Some(tier) if service_mesh || names_service || tiers.contains(tier) => {
+                Some(tier) if service_mesh || names || names_service || tiers.contains(tier) => {
                     policies.insert(PolicyId::of(*kind, name));
                 }
                 None if names_service && *kind == PolicyObjectKind::Profile => {

@@ -98,6 +98,7 @@ impl Services {
             let is_at = |backend: &&Backend| (backend.protocol, backend.port) == port;
             let at_port = self.backends.get(name).into_iter().flatten().filter(is_at);
             let set = NetworkSet {
+                domains: Vec::new(),
                 namespace: None,
                 labels: Arc::default(),
                 backends: Some(backends_label(name, port)),

@@ -296,6 +296,16 @@ spec:
                 type: array
                 maxItems: 0
                 items: *range
+              trustedResolvers:
+                description: The DNS servers whose answers count for rules by name. The default is the Service kube-dns and 169.254.20.10.
+                type: array
+                minItems: 1
+                items: {type: string, pattern: '^[0-9a-fA-F:.]+$'}
+              lookupGraceSeconds:
+                description: How long a rule by name still allows an address after its TTL. The default is 600.
+                type: integer
+                minimum: 0
+                maximum: 4294967295
               nodeSourceAddress:
                 description: The address from which nodes connect to pods on the path direct. A network without a value uses block.
                 type: string

@@ -169,6 +169,12 @@ noinline int has_reverse(const struct packet *packet)
 	return slot != NO_SLOT && age_of(hint_of(&place, slot), bpf_ktime_get_coarse_ns()) < MAX_REVERSE_AGE;
 }
 
+// DNS is never cached, because the agent must see each query and answer (rules by DNS name).
+always_inline int is_dns(const struct tuple *tuple)
+{
+	return tuple->source_port == be16(53) || tuple->destination_port == be16(53);
+}
+
 // Handles the observed packet at the egress. `was_cached` is true for a TCP connection whose entry is relaxed already.
 noinline void learn(struct __sk_buff *skb, struct observation *observation, const struct packet *packet, enum link_kind kind,
 		    int was_cached)
@@ -179,7 +185,7 @@ noinline void learn(struct __sk_buff *skb, struct observation *observation, cons
 	// The cache repeats only forwarding and NAT. A rule that changes the DSCP, for example, keeps its flow out.
 	if (packet->control || !flow->generation || (__u8)(before->ttl - after->ttl) > 1 || before->dscp != after->dscp ||
 	    before->tuple.protocol != after->tuple.protocol || before->tuple.is_ipv6 != after->tuple.is_ipv6 ||
-	    !locate(&before->tuple, &place))
+	    is_dns(&before->tuple) || is_dns(&after->tuple) || !locate(&before->tuple, &place))
 		return;
 	__u64 now = bpf_ktime_get_coarse_ns();
 	__u32 slot = claim_slot(&place, now);

@@ -146,6 +146,17 @@ pub fn forget_redirected(destinations: &[SocketAddr]) -> Result<(), KernelError>
     Conntrack::open()?.delete_matching(&|flow| destinations.contains(&flow.to) && flow.server != flow.to)
 }
 
+/// Returns the client and server addresses of all tracked connections, with the server's after NAT.
+///
+/// # Errors
+/// Fails if the entries cannot be dumped.
+pub fn connected_pairs(is_wanted: &dyn Fn(IpAddr) -> bool) -> Result<Vec<[IpAddr; 2]>, KernelError> {
+    Conntrack::open()?.find(&Attributes::default(), &|message| {
+        let source = |tuple| Some(parse_tuple(wire::find(message.payload.get(4..)?, tuple)?)?.0.ip());
+        Some([source(CTA_TUPLE_ORIG).filter(|client| is_wanted(*client))?, source(CTA_TUPLE_REPLY)?])
+    })
+}
+
 /// Deletes the conntrack entries that match a predicate, in one streamed pass over the table.
 ///
 /// # Errors

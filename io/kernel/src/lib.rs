@@ -21,6 +21,7 @@ mod host_ports;
 mod kernel;
 mod leftovers;
 mod lookup;
+mod lookups;
 mod marks;
 mod message;
 pub mod netns;
@@ -54,8 +55,8 @@ use thiserror::Error;
 
 pub use address_proxy::{AddressProxy, Heard};
 pub use conntrack::{
-    ClientLookup, ConnectionEvents, ConnectionTable, Cutoff, Flow, FlowLogError, Sweep, forget_flows,
-    forget_redirected,
+    ClientLookup, ConnectionEvents, ConnectionTable, Cutoff, Flow, FlowLogError, Sweep, connected_pairs,
+    forget_flows, forget_redirected,
 };
 pub use denials::DenialLog;
 pub use echo::{EchoSockets, IcmpMessage, VxlanEcho};
@@ -65,6 +66,7 @@ pub use features::is_locked_down;
 pub use kernel::Kernel;
 pub use leftovers::{Leftover, Leftovers};
 pub use lookup::RouteMatch;
+pub use lookups::{Messenger, PacketLog, PacketQueue};
 pub use marks::{Marks, PROTOCOL, supports_address_protocol};
 pub use netns::NetnsError;
 pub use nft::{Batch, ForeignLimit, Nftables, dropping_input_chains};

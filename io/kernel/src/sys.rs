@@ -109,3 +109,14 @@ pub(crate) fn dropped_messages(socket: BorrowedFd<'_>) -> io::Result<u32> {
     };
     if read == 0 { Ok(values[SK_MEMINFO_DROPS]) } else { Err(io::Error::last_os_error()) }
 }
+
+/// Opens a raw IPv4 socket for any protocol. `nix` knows only the common ones.
+pub(crate) fn raw_socket(protocol: u8) -> io::Result<std::os::fd::OwnedFd> {
+    // SAFETY: `socket` takes no pointers.
+    let fd = unsafe { libc::socket(libc::AF_INET, libc::SOCK_RAW | libc::SOCK_CLOEXEC, protocol.into()) };
+    if fd < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    // SAFETY: The descriptor is new, so nothing else owns it.
+    Ok(unsafe { std::os::fd::FromRawFd::from_raw_fd(fd) })
+}

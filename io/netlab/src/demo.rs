@@ -1,4 +1,6 @@
-//! The demo of a lab: a small shop in three namespaces, with policies, steady traffic and one denied client.
+//! The demo of a lab: a small shop in three namespaces, with policies, steady traffic, one denied client and an outside API.
+
+mod dns;
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -10,10 +12,11 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use tartan_api::rpc::Request;
 use tartan_api::verb::Applied;
-use tartan_model::{Family, PodName};
-use tartan_objects::object;
+use tartan_kernel::netns;
+use tartan_model::PodName;
+use tartan_objects::object::{self, Object};
 
-use crate::names::{LabName, LabNode};
+use crate::names::{LabName, LabNode, OUTSIDE};
 use crate::pod::{self, NewPod};
 use crate::programs::Programs;
 use crate::state::{self, PodState};
@@ -26,7 +29,9 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(500);
 const PAUSE: Duration = Duration::from_secs(1);
 const DNS: &str = "platform/dns";
-const DNS_PORT: u16 = 53;
+/// The workload that calls the bank's API on the lab's outside host, with the API's port and the size of its responses.
+const API_CLIENT: &str = "payments/gateway";
+const API: (u16, usize) = (443, 800);
 
 struct Workload {
     name: &'static str,
@@ -81,7 +86,12 @@ impl Workload {
 }
 
 /// Adds the shop to a lab whose network enforces policies, and starts its traffic.
-pub(crate) fn build(lab: &LabName, nodes: &[LabNode], programs: &Programs) -> Result<Vec<PodName>> {
+pub(crate) fn build(
+    lab: &LabName,
+    nodes: &[LabNode],
+    mut network: Object,
+    programs: &Programs,
+) -> Result<Vec<PodName>> {
     let first = nodes.first().context("the lab has no node")?;
     let objects = object::parse("demo/policies.yaml", POLICIES)?;
     agent::ask::<Vec<Applied>>(lab, first, &Request::Apply { objects }, APPLY_TIMEOUT)?;
@@ -97,6 +107,11 @@ pub(crate) fn build(lab: &LabName, nodes: &[LabNode], programs: &Programs) -> Re
     let pods: Vec<NewPod> = pods.zip(nodes.iter().cycle()).map(new).collect::<Result<_>>()?;
     let names = pods.iter().map(|pod| pod.name.clone()).collect();
     parallel::each(pods, WORKLOADS.len(), |new| pod::add(lab, &new, programs).map(drop))?;
+    if let Object::ClusterNetwork(network) = &mut network {
+        let servers = addresses_of(&state::load(lab)?.pods, DNS);
+        network.spec.trusted_resolvers.get_or_insert_default().extend(servers);
+    }
+    agent::ask::<Vec<Applied>>(lab, first, &Request::Apply { objects: vec![network] }, APPLY_TIMEOUT)?;
     agent::ask::<()>(lab, first, &Request::Wait, APPLY_TIMEOUT)?;
     Ok(names)
 }
@@ -121,14 +136,13 @@ pub fn run(lab: &LabName, name: &PodName) -> Result<()> {
         let workload = workload.with_context(|| format!("pod {name} is not part of the demo"))?;
         let pods = state::load(lab)?.pods;
         if let Some((port, size)) = workload.serves {
-            let listener = TcpListener::bind((respond::any_address(), port))?;
-            thread::spawn(move || {
-                listener.incoming().flatten().for_each(|stream| drop(answer(stream, size)))
-            });
+            serve(TcpListener::bind((respond::any_address(), port))?, size);
         }
         if workload.name == DNS {
-            let socket = UdpSocket::bind((respond::any_address(), DNS_PORT))?;
-            thread::spawn(move || echo(&socket));
+            let socket = UdpSocket::bind((respond::any_address(), dns::PORT))?;
+            thread::spawn(move || dns::serve(&socket));
+            let listen = || TcpListener::bind((respond::any_address(), API.0));
+            serve(netns::run_in(wire::open(&lab.netns(OUTSIDE))?.as_fd(), listen)??, API.1);
         }
         Ok((workload, pods))
     };
@@ -137,16 +151,18 @@ pub fn run(lab: &LabName, name: &PodName) -> Result<()> {
         // The first pause lets the other pods' servers start.
         thread::sleep(PAUSE);
         let address_of = |name: &str| {
-            let is_replica = |pod: &&PodState| {
-                pod.name.to_string().rsplit_once('-').is_some_and(|(workload, _)| workload == name)
-            };
-            let all: Vec<IpAddr> =
-                pods.iter().filter(is_replica).flat_map(|pod| pod.addresses.clone()).collect();
+            let all = addresses_of(&pods, name);
             all.get(round % all.len().max(1)).copied()
         };
         // Errors are part of the demo: a client is denied, and the user may stop a node.
-        if let Some(server) = address_of(DNS).filter(|_| !workload.calls.is_empty()) {
-            look_up(server).ok();
+        if workload.name == API_CLIENT {
+            // Nodes may lack a way out for the pod's second family.
+            let server = addresses_of(&pods, DNS).first().copied();
+            if let Some(address) = server.and_then(|server| dns::look_up(server, dns::API_NAME)) {
+                call(SocketAddr::new(address, API.0)).ok();
+            }
+        } else if let Some(server) = address_of(DNS).filter(|_| !workload.calls.is_empty()) {
+            dns::look_up(server, "shop.example");
         }
         for server in WORKLOADS.iter().filter(|other| workload.calls.contains(&other.name)) {
             if let Some((address, (port, _))) = address_of(server.name).zip(server.serves) {
@@ -157,24 +173,20 @@ pub fn run(lab: &LabName, name: &PodName) -> Result<()> {
     Ok(())
 }
 
+fn addresses_of(pods: &[PodState], name: &str) -> Vec<IpAddr> {
+    let is_replica =
+        |pod: &&PodState| pod.name.to_string().rsplit_once('-').is_some_and(|(workload, _)| workload == name);
+    pods.iter().filter(is_replica).flat_map(|pod| pod.addresses.clone()).collect()
+}
+
+fn serve(listener: TcpListener, size: usize) {
+    thread::spawn(move || listener.incoming().flatten().for_each(|stream| drop(answer(stream, size))));
+}
+
 fn answer(mut stream: TcpStream, size: usize) -> std::io::Result<()> {
     stream.set_read_timeout(Some(CLIENT_TIMEOUT))?;
     stream.read_to_end(&mut Vec::new())?;
     stream.write_all(&vec![b'.'; size])
-}
-
-fn echo(socket: &UdpSocket) {
-    let mut query = [0; 64];
-    while let Ok((_, client)) = socket.recv_from(&mut query) {
-        socket.send_to(&query, client).ok();
-    }
-}
-
-fn look_up(server: IpAddr) -> std::io::Result<()> {
-    let socket = UdpSocket::bind((tartan_model::Cidr::everything(Family::of(server)).first(), 0))?;
-    socket.set_read_timeout(Some(CLIENT_TIMEOUT))?;
-    socket.send_to(&[0; 32], (server, DNS_PORT))?;
-    socket.recv(&mut [0; 64]).map(drop)
 }
 
 fn call(server: SocketAddr) -> std::io::Result<()> {

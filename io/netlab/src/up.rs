@@ -162,9 +162,9 @@ impl Building<'_> {
             racks::start_routers(&self.options.lab, software, &resolve(&network)?)?;
             self.progress.tick();
         }
-        self.start_agents(&nodes, network)?;
+        self.start_agents(&nodes, network.clone())?;
         self.make_pods(&nodes)?;
-        let shop = self.make_demo(&nodes)?;
+        let shop = self.make_demo(&nodes, network)?;
         // A pod may have brought its node a block, which the others have to hear of.
         self.wait_for_agents(&nodes, "waiting until every agent has learned of every pod")?;
         demo::start(&self.options.lab, shop, self.programs)?;
@@ -283,13 +283,13 @@ impl Building<'_> {
     }
 
     /// Returns the demo's pods, if the lab is to have them.
-    fn make_demo(&self, nodes: &[NodeState]) -> Result<Vec<PodName>> {
+    fn make_demo(&self, nodes: &[NodeState], network: Object) -> Result<Vec<PodName>> {
         if !self.options.demo {
             return Ok(Vec::new());
         }
         self.progress.step(1, "adding the demo's pods and policies");
         let names: Vec<LabNode> = nodes.iter().map(|node| node.name.clone()).collect();
-        demo::build(&self.options.lab, &names, self.programs).inspect(|_| self.progress.tick())
+        demo::build(&self.options.lab, &names, network, self.programs).inspect(|_| self.progress.tick())
     }
 
     /// `default/p1` on the first node, `default/p2` on the second, and round again.

@@ -4,6 +4,7 @@
 //! many flows against one cluster.
 
 mod calls;
+mod names;
 pub mod objects;
 mod rules;
 pub mod spec;
@@ -86,6 +87,11 @@ pub fn without_hosts() -> impl Strategy<Value = Cluster> {
 /// Generates a cluster with a service mesh: some pods have proxies, and Calico and Istio policies match on requests.
 pub fn cluster_with_mesh() -> impl Strategy<Value = Cluster> {
     (cluster(), dice()).prop_map(|(cluster, mut dice)| calls::with_mesh(cluster, &mut dice))
+}
+
+/// Generates a cluster with rules by DNS name and lookups, and flows to the servers that its pods have looked up.
+pub fn cluster_with_names() -> impl Strategy<Value = (Cluster, Vec<Flow>)> {
+    (without_hosts(), dice()).prop_map(|(cluster, mut dice)| names::with_names(cluster, &mut dice))
 }
 
 /// Generates an optional HTTP request, and an optional service account for the client's certificate.

@@ -29,6 +29,7 @@
 //!   and a deny rule needs to match only one.
 //! - A certificate identifies only clients that their address does not identify: nodes, and addresses outside all pod
 //!   pools. Any other client is taken to be the pod that has its address.
+//! - DNS names match only in egress rules that allow, and never an address in a pod pool.
 //! - Istio's policies apply only to TCP. Waypoints are not modeled, and neither is port 15008, on which pods in ambient
 //!   mode receive the traffic for all their ports.
 
@@ -36,6 +37,7 @@ mod calico;
 mod cluster_policy;
 mod istio;
 mod labelled;
+mod names;
 mod request;
 mod tiers;
 
@@ -50,6 +52,7 @@ use tartan_objects::object::PolicyObject;
 use tartan_objects::policy::{Direction, IpBlock, NetworkPolicy, Peer, PolicyPort, Ports, Protocol};
 use tartan_selector::Labels;
 
+pub use names::Lookup;
 pub use tiers::{one_sided_verdict, request_verdict, verdict};
 
 /// The label that the API server adds to every namespace (Kubernetes, "Automatic labelling" of namespaces).
@@ -75,6 +78,8 @@ pub struct Cluster {
     pub pools: Vec<Cidr>,
     /// True if rules may match on what proxies see, and Istio's policies are enforced.
     pub service_mesh: bool,
+    /// The unexpired DNS lookups from trusted resolvers.
+    pub lookups: Vec<Lookup>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

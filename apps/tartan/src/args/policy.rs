@@ -91,7 +91,13 @@ impl Typed<Party> {
 }
 
 impl Typed<Target> {
-    /// The same of a server.
+    /// Returns the DNS name that the text stands for, unless a pod has it.
+    pub(crate) fn dns_name(&self) -> Option<tartan_model::DomainName> {
+        let Party::Pod(PodName { name, .. }) = &self.end.party else { return None };
+        name.as_str().parse().ok().filter(|_| !self.has_namespace && name.as_str().contains('.'))
+    }
+
+    /// Returns the server, with this namespace if it is a pod without one.
     pub(crate) fn within(self, namespace: Option<&Name>) -> Target {
         let Target { party, port } = self.end;
         Target { party: Typed { end: party, has_namespace: self.has_namespace }.within(namespace), port }

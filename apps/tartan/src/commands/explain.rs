@@ -26,6 +26,7 @@ pub(crate) fn run(shared: &Shared, args: ExplainArgs) -> Result<ExitCode> {
     let ExplainArgs { source, destination, namespace, protocol, family, source_port, icmp, http, probe } =
         args;
     let source = source.within(namespace.as_ref());
+    let dns_name = destination.dns_name();
     let destination = destination.within(namespace.as_ref());
     let usual = ProtocolNumber(if icmp.is_some() { 1 } else { 6 });
     let protocol = protocol.unwrap_or(usual);
@@ -57,6 +58,11 @@ pub(crate) fn run(shared: &Shared, args: ExplainArgs) -> Result<ExitCode> {
         }
         explained = agent.explain(&asked);
     }
+    if let Some(name) = dns_name.filter(|_| explained.is_err() && is_unknown_pod(&agent, &asked.destination))
+    {
+        asked.destination = Party::Name(name);
+        explained = agent.ask_if_known(&Request::Explain(asked.clone()), "has no rules by DNS name");
+    }
     let mut explanation = explained.map_err(|error| with_suggestion(error, &suggestion(&agent, &asked)))?;
     let client_node = explanation.client_node.clone();
     let of_client = || client_node.as_ref().map_or(Ok(None), |node| agent_of_node(shared, node));
@@ -77,6 +83,10 @@ pub(crate) fn run(shared: &Shared, args: ExplainArgs) -> Result<ExitCode> {
         table::explanation(&asked, &explanation, unused_route(&agent, &asked, &explanation).as_ref())
     })?;
     Ok(if explanation.works() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn is_unknown_pod(agent: &Agent, party: &Party) -> bool {
+    matches!(party, Party::Pod(pod) if agent.all_endpoints().is_ok_and(|all| all.iter().all(|row| row.pod != *pod)))
 }
 
 /// Returns the address of the Service that the server's name stands for. A pod with that name takes precedence, and so does
@@ -144,7 +154,7 @@ fn node_of(cluster: &Kubectl, client: &Party) -> Option<String> {
             let pod = cluster.get(&["pod", "--namespace", pod.namespace.as_str(), pod.name.as_str()]).ok()?;
             text(&pod, "/spec/nodeName").map(str::to_owned)
         }
-        Party::Address(_) => None,
+        Party::Address(_) | Party::Name(_) => None,
     }
 }
 
@@ -159,7 +169,7 @@ fn suggestion(agent: &Agent, asked: &Explain) -> String {
                 let nodes: Vec<NodeRow> = agent.ask(&Request::Nodes).ok()?;
                 (node.to_string(), nodes.iter().map(|row| row.name.to_string()).collect())
             }
-            Party::Address(_) => return None,
+            Party::Address(_) | Party::Name(_) => return None,
         };
         (!known.contains(&typed)).then(|| did_you_mean(&typed, &known).replace(" default/", " "))
     };

@@ -85,7 +85,7 @@ fn an_export_becomes_a_network_and_a_report() {
         object(
             "GlobalNetworkPolicy",
             "dns",
-            "{egress: [{action: Allow, destination: {domains: [example.org]}}]}",
+            "{egress: [{action: Deny, destination: {domains: [example.org]}}]}",
         ),
     ]);
     let expected = json!({
@@ -160,13 +160,15 @@ fn objects_are_accepted_and_rejected_as_by_calico() {
         (network.to_owned(), None),
         (object("BGPConfiguration", "default", "{serviceExternalIPs: [{cidr: 198.51.100.7}]}"), None),
         (object("BGPConfiguration", "default", "{serviceLoadBalancerAggregation: Disabled}"), None),
+        (policy("{egress: [{action: Allow, destination: {domains: [example.org]}}]}"), None),
+        (object("GlobalNetworkSet", "set", "{allowedEgressDomains: [example.org]}"), None),
         (
-            policy("{egress: [{action: Allow, destination: {domains: [example.org]}}]}"),
-            Some("not supported yet"),
+            policy("{egress: [{action: Deny, destination: {domains: [example.org]}}]}"),
+            Some("the action Allow"),
         ),
         (
-            object("GlobalNetworkSet", "set", "{allowedEgressDomains: [example.org]}"),
-            Some("not supported yet"),
+            policy("{egress: [{action: Allow, destination: {domains: ['https://example.org']}}]}"),
+            Some("without a scheme"),
         ),
         (object("Tier", "default", "{order: 10, defaultAction: Pass}"), Some("built-in tier")),
         (

@@ -345,7 +345,7 @@ fn answer(request: &Request, healthy: bool) -> Value {
         Request::Explain(asked) => {
             let to = match asked.destination {
                 Party::Address(address) => address.to_string(),
-                Party::Node(_) | Party::Pod(_) => "203.0.113.8".into(),
+                Party::Node(_) | Party::Pod(_) | Party::Name(_) => "203.0.113.8".into(),
             };
             json!({
                 "from": "10.244.1.2", "to": to, "verdict": "allow", "direction": null, "rule": null, "steps": [],

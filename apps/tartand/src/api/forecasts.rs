@@ -74,12 +74,12 @@ impl SocketApi {
 
     /// Returns `None` if the query asks for staged policies, and none has an effect.
     pub(super) fn evaluate_observed(&self, asked: EvaluationQuery) -> Result<Option<Evaluation>, Failure> {
-        let EvaluationQuery { objects, staged, stand_ins, connections } = asked;
+        let EvaluationQuery { objects, staged, stand_ins, connections, names } = asked;
         self.ask_world_with(objects, |world| {
             if staged {
                 *world = query::with_staged(world)?;
             }
-            Some(query::evaluate_with_stand_ins(world, &stand_ins, &connections))
+            Some(query::evaluate_with_stand_ins(world, &stand_ins, &connections, &names))
         })
     }
 

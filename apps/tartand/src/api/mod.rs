@@ -306,7 +306,7 @@ impl SocketApi {
                 }
                 found => (found?, None),
             },
-            Party::Node(_) | Party::Pod(_) => (None, None),
+            Party::Node(_) | Party::Pod(_) | Party::Name(_) => (None, None),
         };
         let backends = Vec::from_iter(service.iter().flat_map(|it| &it.endpoints).map(SocketAddr::ip));
         let explain = move |view: &View<'_>, members: Option<&Members>| match &service {
@@ -339,6 +339,11 @@ impl SocketApi {
 
     fn explain_with_probe(&self, asked: &Explain) -> Result<Explanation, Failure> {
         let explained = self.explain(asked.clone())?;
+        if explained.to.is_unspecified() && matches!(asked.destination, Party::Name(_)) {
+            let message =
+                format!("--probe needs an address, and the client has not looked up {}", asked.destination);
+            return Err(failure(FailureCode::Invalid, message));
+        }
         let (packet, client) = (TestPacket::new(asked, &explained)?, explained.from);
         let place = self.answer(Needs::NOTHING, move |view| view.namespace_of(client))?;
         let announce = |protocol, ends| {

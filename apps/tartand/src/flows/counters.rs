@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tartan_api::explain::Verdict;
 use tartan_api::flows::{Crossing, FlowReport, Party, PartyKind};
 use tartan_flows::{Edge, merge_sums};
+use tartan_model::DomainName;
 
 use crate::monitor::Samples;
 
@@ -25,8 +26,8 @@ const COUNTERS: [(&str, &str); 6] = [
 
 /// The namespace and the workload of the client and of the server.
 type Pair = [String; 4];
-/// A pair, the protocol and port, and whether the connections were denied.
-type EdgeKey = (Pair, u8, u16, bool);
+/// A pair, the server's DNS name, the protocol and port, and whether the connections were denied.
+type EdgeKey = (Pair, Option<DomainName>, u8, u16, bool);
 /// A value for each of [`COUNTERS`].
 type Values = [u64; 6];
 
@@ -125,7 +126,13 @@ fn key_of(edge: &Edge) -> EdgeKey {
     let ((source_namespace, source), (namespace, destination)) =
         (names(&edge.source), names(&edge.destination));
     let pair = [source_namespace, source, namespace, destination];
-    (pair, edge.latest.protocol, edge.latest.server.port(), edge.verdict == Verdict::Deny)
+    (
+        pair,
+        edge.destination.name.clone(),
+        edge.latest.protocol,
+        edge.latest.server.port(),
+        edge.verdict == Verdict::Deny,
+    )
 }
 
 #[cfg(test)]
@@ -154,6 +161,19 @@ mod tests {
             sums: (0..clients).map(sum).collect(),
             ..FlowReport::default()
         })
+    }
+
+    #[test]
+    fn servers_with_different_names_add_up() {
+        let named = |name: &str, connections| {
+            let mut edge = edges(1, connections).remove(0);
+            edge.destination =
+                Party { kind: PartyKind::Outside, name: name.parse().ok(), ..Party::default() };
+            edge
+        };
+        let (mut counters, all) = (Counters::default(), [named("a.test", 1000), named("b.test", 5)]);
+        (0..3).for_each(|_| counters.update(&all, &BTreeSet::new(), 0));
+        assert_eq!(Vec::from_iter(counters.pairs.values().map(|(values, _)| values[0])), [1005]);
     }
 
     #[test]

@@ -126,6 +126,10 @@ impl Recorder {
     pub(super) fn follow(&mut self, kernel: &impl NodeKernel, ranges: Vec<Cidr>) {
         self.ranges = ranges;
         self.events.table.cached_bytes = kernel.cached_bytes();
+        self.invalidate();
+    }
+
+    pub(super) fn invalidate(&mut self) {
         self.store.get_mut().invalidate();
     }
 

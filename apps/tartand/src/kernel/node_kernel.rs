@@ -191,8 +191,8 @@ pub trait NodeKernel: Dataplane {
     /// Restores the original value of a sysctl that [`NodeKernel::enable_sysctl`] has set.
     fn release_sysctl(&mut self, _key: &SysctlKey) {}
 
-    /// Returns the real kernel, for the parts of Services that a simulated one lacks.
-    fn for_services(&mut self) -> Option<&mut Kernel> {
+    /// Returns the real kernel, for the parts of Services and of rules by name that a simulated one lacks.
+    fn real(&mut self) -> Option<&mut Kernel> {
         None
     }
 
@@ -392,7 +392,7 @@ impl NodeKernel for Kernel {
         Kernel::sysctl_value(self, key)
     }
 
-    fn for_services(&mut self) -> Option<&mut Kernel> {
+    fn real(&mut self) -> Option<&mut Kernel> {
         Some(self)
     }
 

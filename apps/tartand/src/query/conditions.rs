@@ -11,7 +11,7 @@ use crate::query::peers::Peers;
 
 impl View<'_> {
     /// Returns the components, in the order in which their conditions are shown: causes before their effects.
-    fn components(&self) -> [&dyn Monitored; 14] {
+    fn components(&self) -> [&dyn Monitored; 15] {
         let View {
             cluster,
             state,
@@ -24,6 +24,7 @@ impl View<'_> {
             conntrack,
             denials,
             flows,
+            lookups,
             proxies,
             pods,
             names,
@@ -41,6 +42,7 @@ impl View<'_> {
             conntrack,
             denials,
             flows,
+            lookups,
             proxies,
             pods,
             names,

@@ -149,7 +149,7 @@ impl RoutingState for Runtime<'_> {
         let is_to_node = match asked.destination {
             Party::Address(address) => address != pod,
             Party::Node(_) => true,
-            Party::Pod(_) => false,
+            Party::Pod(_) | Party::Name(_) => false,
         };
         let is_taken = |TakenPort { port, .. }: &&TakenPort| {
             is_to_node && (port.protocol.number(), port.port, port.pod) == (asked.protocol.0, asked.port, pod)

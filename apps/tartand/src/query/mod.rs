@@ -34,6 +34,7 @@ use crate::flows::FlowLog;
 use crate::health::Prober;
 use crate::installation::Installation;
 use crate::kernel::{KernelView, Needs};
+use crate::lookups::Lookups;
 use crate::name_status::NameStatus;
 use crate::pods::Pods;
 use crate::proxies::Proxies;
@@ -57,6 +58,7 @@ pub struct View<'a> {
     pub(crate) tunnel: &'a Tunnel,
     pub(crate) denials: &'a DenialLog,
     pub(crate) flows: &'a FlowLog,
+    pub(crate) lookups: &'a Lookups,
     pub(crate) installation: &'a Installation,
     pub(crate) now: Instant,
 }

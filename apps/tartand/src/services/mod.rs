@@ -54,7 +54,7 @@ impl Services {
         busy_ports_file: Option<PathBuf>,
         now: Instant,
     ) -> anyhow::Result<Services> {
-        let is_loaded = kernel.for_services().is_some_and(tartan_kernel::Kernel::has_services_table);
+        let is_loaded = kernel.real().is_some_and(tartan_kernel::Kernel::has_services_table);
         state.apply(Update::Services(ServiceUpdate::Loaded(is_loaded)));
         Ok(Services {
             is_in_kubernetes,
@@ -90,7 +90,7 @@ impl Services {
         now: Instant,
     ) {
         let is_cleared = kernel.is_cleared();
-        let Some(kernel) = kernel.kernel().for_services().filter(|_| state.world().local.in_sync()) else {
+        let Some(kernel) = kernel.kernel().real().filter(|_| state.world().local.in_sync()) else {
             return;
         };
         let concerns_ports = dirty.iter().any(|scope| matches!(scope, Scope::Services | Scope::Service(_)));
@@ -116,7 +116,7 @@ impl Services {
         sync: &mut KernelSync<impl NodeKernel>,
         now: Instant,
     ) {
-        if !state.world().local.in_sync() || sync.kernel().for_services().is_none() {
+        if !state.world().local.in_sync() || sync.kernel().real().is_none() {
             return;
         }
         let is_active = state.world().services.table().is_some() && !sync.is_cleared();
@@ -141,7 +141,7 @@ impl Services {
         self.announcer.settle(is_active, mem::take(&mut self.have_nodes_changed), || node_names(world));
         let is_current = is_loaded && self.unloaded.is_empty();
         self.health.settle(is_loaded && self.is_in_kubernetes, is_current, world.services.is_draining(), now);
-        let Some(kernel) = sync.kernel().for_services() else { return };
+        let Some(kernel) = sync.kernel().real() else { return };
         self.sysctls.set(kernel, world.services.table().filter(|_| is_loaded), &self.announcer.links());
         self.affinities.settle(kernel, is_loaded, now);
         self.stale_flows.settle(kernel, world, now);

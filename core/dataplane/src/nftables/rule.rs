@@ -53,6 +53,10 @@ pub enum Statement {
     InDirection(CtDirection),
     /// Matches if the connection's destination is translated.
     IsDnat,
+    /// Matches if the connection's first packet has been accepted.
+    IsConfirmed,
+    /// Matches the packets above this rate per second, which a [dynamic](super::Data::Dynamic) set measures for each key.
+    OverRate(Name, Vec<Field>, u32),
     /// Matches if the destination is an address of this host.
     ToThisHost,
     /// Matches if the destination is not an address of this host.
@@ -100,6 +104,14 @@ pub enum Statement {
         value: Vec<Field>,
         seconds: u32,
     },
+    /// Adds a key to a [dynamic](super::Data::Dynamic) set, optionally for some seconds. Does not match if the set is full.
+    Update(Name, Vec<Field>, Option<u32>),
+    /// Deletes a key from a dynamic set, if it is there.
+    Delete(Name, Vec<Field>),
+    /// Holds the packet until the reader of this netfilter queue releases it. Without a reader, the packet is accepted.
+    Queue(u16),
+    /// Like `Queue`, by the xtables target `NFQUEUE`.
+    XtablesQueue(u16),
     /// Drops a TCP segment, and answers it with a reset.
     Reset,
     /// Drops the packet, and answers it with the ICMP error "port unreachable".
@@ -189,6 +201,11 @@ pub enum Field {
     Vni,
     /// Eight bytes of a UDP datagram's payload, at this offset.
     UdpPayload(u8),
+    /// Bytes at an offset from the end of the IP header.
+    Raw {
+        offset: u8,
+        length: u8,
+    },
     /// 1 if IPsec has decrypted this incoming packet, and otherwise 0.
     WasDecrypted,
     /// 1 if IPsec will encrypt this outgoing packet, and otherwise 0.

@@ -25,6 +25,8 @@ pub enum Data {
     None,
     /// A counter. Packets add the elements, which expire one day after the last match.
     Counter,
+    /// No value. Packets add and delete the elements.
+    Dynamic,
     Verdict,
     /// A concatenation of these fields.
     Values(&'static [KeyType]),
@@ -35,7 +37,7 @@ pub enum Data {
 impl Data {
     /// Returns true if packets add the elements, so that they are not part of the desired state.
     pub const fn is_dynamic(self) -> bool {
-        matches!(self, Data::Counter | Data::Learned(_))
+        matches!(self, Data::Counter | Data::Dynamic | Data::Learned(_))
     }
 }
 

@@ -23,6 +23,7 @@ use shared::{
 };
 
 use super::{Direction, Epoch, Stage};
+use crate::lookups::learned;
 use crate::nftables::CtState::{Invalid, Untracked};
 use crate::nftables::{
     ACCEPT, Chain, DEVICES, DROP, Field, Hook, PODS, Rule, Set, Statement, goto, is_family, is_not,
@@ -48,7 +49,7 @@ pub fn sets(stages: &BTreeSet<Stage>) -> Vec<Set> {
         all.extend(Direction::ALL.map(|direction| identity_map(direction, family)));
         all.extend([&LOCAL_PODS, &ISOLATED, &TO_NODE_PODS, &HAIRPIN].map(|sets| &sets[family]));
     }
-    all.into_iter().chain(remote::sets()).cloned().chain(hosts::sets(stages)).collect()
+    all.into_iter().chain(remote::sets()).chain(learned::sets()).cloned().chain(hosts::sets(stages)).collect()
 }
 
 /// Returns the static chains, including those for the given stages of policies on the node's interfaces.
@@ -91,6 +92,7 @@ pub fn chains(epoch: Epoch, stages: &BTreeSet<Stage>) -> Vec<Chain> {
         Chain::filter("input", Hook::Input, priority::POD_POLICY_INPUT, input),
         Chain::filter("output", Hook::Output, priority::POD_POLICY, output),
     ]);
+    all.extend(learned::chains());
     all.extend(hosts::chains(stages));
     all
 }

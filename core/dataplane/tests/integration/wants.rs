@@ -10,7 +10,7 @@ use tartan_dataplane::masquerade::NOT_MASQUERADED;
 use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::policy::{
     AddressBinding, AddressSet, AddressSetId, Direction, Epoch, FailsafeRule, HostBinding, Identity,
-    IdentityId, LocalPodAddress, PeerSet, PeerSetEntry as Remote, PeerSetId, PeerTier, PolicyRow,
+    IdentityId, LocalPodAddress, PeerLookup, PeerSet, PeerSetEntry as Remote, PeerSetId, PeerTier, PolicyRow,
     PolicyTable, PortClass, Stage, StageVerdict,
 };
 use tartan_dataplane::*;
@@ -181,7 +181,10 @@ fn want_remotes(dice: &mut Dice, id: PeerSetId, sets: &[AddressSetId]) -> Vec<Po
     let range = (ip("10.3.0.0"), ip("10.3.0.255"), judgement(dice));
     let ranges = if dice.is() { vec![range] } else { Vec::new() };
     let otherwise = judgement(dice);
-    let tier = |set| PeerTier { steps: vec![(set, Some(StageVerdict::Allow))], end: Some(otherwise) };
+    let tier = |set| PeerTier {
+        steps: vec![(PeerLookup::Addresses(set), Some(StageVerdict::Allow))],
+        end: Some(otherwise),
+    };
     let tiers: Vec<PeerTier> = dice.pick(sets).filter(|_| ranges.is_empty()).map(tier).into_iter().collect();
     let (direction, is_logged) = (direction_of(id.0), dice.is());
     let row = PeerSet { id, direction, by_packet: false, is_logged, ranges, otherwise, tiers };

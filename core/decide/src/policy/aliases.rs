@@ -127,7 +127,11 @@ impl Aliases {
         }
         let uses_changed_set = |id: &u64| {
             let tiers = engine.peer_set(*id).map(|set| set.tiers).unwrap_or_default();
-            tiers.iter().flat_map(|tier| &tier.steps).any(|(set, _)| changes.address_sets.contains(set))
+            tiers
+                .iter()
+                .flat_map(|tier| &tier.steps)
+                .filter_map(|(set, _)| set.address_set())
+                .any(|id| changes.address_sets.contains(&id))
         };
         let mut sets = changes.peer_sets.clone();
         if !changes.address_sets.is_empty() {

@@ -179,7 +179,9 @@ impl PolicyState {
             kind,
             PolicyObjectKind::NetworkSet | PolicyObjectKind::GlobalNetworkSet | PolicyObjectKind::Service
         );
-        self.are_warnings_stale |= !has_no_rules;
+        let has_names =
+            self.object(kind, name).into_iter().chain(&object).any(|object| object.has_dns_names());
+        self.are_warnings_stale |= !has_no_rules || has_names;
         self.rulebook.put(kind, name, object);
         true
     }

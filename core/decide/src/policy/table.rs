@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use tartan_dataplane::policy as rows;
 use tartan_model::{Attachment, Endpoint};
 use tartan_objects::network::Network;
-use tartan_policy::PeerTier;
 use tartan_policy::form::Direction;
+use tartan_policy::{PeerLookup, PeerTier};
 
 use crate::policy::aliases::{Alias, AliasKind};
 use crate::policy::endpoints::EndpointId;
@@ -116,7 +116,10 @@ fn peer_set_row(world: &World, id: u64) -> Option<rows::PolicyRow> {
     if set.is_remote_ingress {
         return Some(remote_rows::peer_set(id, set));
     }
-    let step = |(id, verdict): &(u64, Option<rows::StageVerdict>)| (rows::AddressSetId(*id), *verdict);
+    let step = |(set, verdict): &(PeerLookup, Option<rows::StageVerdict>)| match set {
+        PeerLookup::Addresses(id) => (rows::PeerLookup::Addresses(rows::AddressSetId(*id)), *verdict),
+        PeerLookup::Names(set) => (rows::PeerLookup::Names { names: set.id }, *verdict),
+    };
     let tier = |tier: &PeerTier| {
         let steps = tier.steps.iter().map(step).collect();
         rows::PeerTier { steps, end: tier.end }

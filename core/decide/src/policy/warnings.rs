@@ -30,6 +30,7 @@ pub(super) fn compute(policy: &PolicyState, inputs: PolicyInputs<'_>) -> Vec<Con
         .chain(without_link.map(|endpoint| Condition::NoHostLink { endpoint }))
         .chain(host_rows::over_limit(policy))
         .chain(lacking_kinds(policy, inputs))
+        .chain(lacking_names(policy, inputs))
         .chain(lacking_service_mesh(inputs))
         .chain(lacking_protections(inputs))
         .chain(taken_sockets(policy, inputs))
@@ -66,6 +67,15 @@ fn lacking_kinds(policy: &PolicyState, inputs: PolicyInputs<'_>) -> Option<Condi
     let nodes = Names::of(nodes.map(|node| node.name.to_string()));
     let kinds = Names::of(kinds.iter().map(|kind| ObjectKind::Policy(*kind).to_string()));
     (nodes.count() > 0).then_some(Condition::LackingKinds { nodes, kinds })
+}
+
+/// Returns a warning about nodes whose release predates rules by DNS name, while an object has such names.
+fn lacking_names(policy: &PolicyState, inputs: PolicyInputs<'_>) -> Option<Condition> {
+    policy.rulebook().objects().find(|object| object.has_dns_names())?;
+    let outdated = inputs.peers.iter().filter(|node| !node.supports(Feature::DnsNames));
+    let nodes = Names::of(outdated.map(|node| node.name.to_string()));
+    (nodes.count() > 0)
+        .then(|| Condition::LackingKinds { nodes, kinds: Names::of(["rules by DNS name".to_owned()]) })
 }
 
 /// Returns a warning about service mesh pods in which another process listens on the authorization socket.

@@ -18,6 +18,7 @@ use tartan_objects::http::HttpRequest;
 use tartan_policy::explain::Flow;
 use tartan_policy::form::Action;
 
+use crate::lookups::{self, Age};
 use crate::policy::aliases::Aliases;
 use crate::policy::endpoints::EndpointId;
 use crate::query::denials::packets::{Connection, PacketKey, Role};
@@ -260,7 +261,7 @@ pub fn report_logged_for_peer(world: &World, refused: &Denial) -> Option<String>
 fn log_line(world: &World, connections: impl Iterator<Item = (Connection, Option<u16>)>) -> Option<String> {
     let mut logged = connections.filter_map(|(connection, client_port)| {
         let flow = world.policy.aliases().evaluated(connection.flow(client_port));
-        let steps = world.policy.rulebook().explain_side(&flow, connection.direction).steps;
+        let steps = world.policy.rulebook().explain_side(&flow, connection.direction, &[]).steps;
         let step = steps.into_iter().find(|step| step.action == Some(Action::Log))?;
         Some((connection, step))
     });
@@ -309,7 +310,8 @@ fn denying_rule(
     client_port: Option<u16>,
 ) -> Option<(RuleName, bool)> {
     let flow = world.policy.aliases().evaluated(connection.flow(client_port));
-    let explanation = world.policy.rulebook().explain_side(&flow, connection.direction);
+    let names = lookups::names(world, &flow, Age::New);
+    let explanation = world.policy.rulebook().explain_side(&flow, connection.direction, &names);
     let step = explanation.decisive.filter(|_| explanation.verdict == Verdict::Deny)?;
     Some((policies::rule_name(world, &step.policy, step.rule), step.rule.is_none()))
 }

@@ -3,6 +3,7 @@
 //!
 //! The connection passes a list of [stages](stages::STAGES). Each returns a finding, and `text` writes the answer.
 
+mod names;
 pub(super) mod path;
 pub(crate) mod routing;
 pub(crate) mod service;
@@ -82,9 +83,11 @@ fn trace(world: &World, routing: &dyn RoutingState, query: &Explain) -> Result<T
         destination: assigned(&query.destination),
         ..query.clone()
     };
-    let traces = resolve::address_pairs(world, &query)?
-        .into_iter()
-        .map(|pair| trace_pair(world, routing, &query, pair));
+    let pairs = match &query.destination {
+        Party::Name(name) => Vec::from_iter(names::pair(world, &query, name)?),
+        _ => resolve::address_pairs(world, &query)?,
+    };
+    let traces = pairs.into_iter().map(|pair| trace_pair(world, routing, &query, pair));
     let none = || ExplainError::NoFamily { from: query.source.clone(), to: query.destination.clone() };
     let (mut trace, denied, count) = first_denied(traces.collect()).ok_or_else(none)?;
     if count > 1 {

@@ -8,7 +8,7 @@ use tartan_api::flows::{
     ConnectionKey, Decision, Description, DirectedRule, Evaluation, Party, PartyKind, StandIn,
 };
 use tartan_dataplane::Denial;
-use tartan_model::{Cidr, Direction, NodeId, Path, Verdict};
+use tartan_model::{Cidr, Direction, DomainName, NAME_SERVERS, NodeId, Path, Verdict};
 use tartan_objects::label::{Labels, texts};
 use tartan_objects::network::Network;
 use tartan_objects::object::PolicyObjectKind;
@@ -17,10 +17,14 @@ use tartan_policy::form::{Kind, Policy};
 use thiserror::Error;
 
 use crate::addresses::PodAt;
+use crate::lookups::{self, Age};
 use crate::policy::endpoints;
 use crate::query::topology::{self, Topology};
 use crate::query::{denials, explain, policies};
 use crate::{Choice, Scope, World, addresses};
+
+/// The name by which the flow log shows Tartan's DNS server.
+const NAME_SERVER: &str = "tartan-dns";
 
 /// The reason why the cluster's configuration gives this node no flow log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -47,7 +51,8 @@ pub fn logged_ranges(world: &World) -> Result<Vec<Cidr>, NoFlowLog> {
 /// Describes a connection. Returns `None` if neither end is a pod.
 pub fn describe_connection(world: &World, key: &ConnectionKey) -> Option<Description> {
     let flow = flow_of(world, key, DEFAULT_CLIENT_PORT);
-    describe(world, &flow, || decision(world, &policies::explain_policies(world, world, &flow).0))
+    let names = || lookups::names(world, &flow, Age::Established);
+    describe(world, &flow, || decision(world, &policies::explain_policies(world, world, &flow, &names()).0))
 }
 
 /// A denied packet's connection.
@@ -65,7 +70,11 @@ pub fn describe_denial(world: &World, denial: &Denial) -> Option<DeniedPacket> {
     let (seen, is_reply) = denials::flow_of(world, denial);
     let flow = world.policy.aliases().evaluated(seen);
     let decide = || {
-        let explanation = world.policy.rulebook().explain_side(&flow, denial.direction);
+        let explanation = world.policy.rulebook().explain_side(
+            &flow,
+            denial.direction,
+            &lookups::names(world, &flow, Age::New),
+        );
         match explanation.verdict {
             Verdict::Deny => decision(world, &explanation),
             // A host endpoint has denied the packet, or the policies have changed since.
@@ -79,14 +88,16 @@ pub fn describe_denial(world: &World, denial: &Denial) -> Option<DeniedPacket> {
 
 /// Evaluates the policies for many connections, and lists the rules whose use the flow log shows.
 pub fn evaluate_connections(world: &World, connections: &[ConnectionKey]) -> Evaluation {
-    evaluate_in(world, &topology::snapshot(world), connections)
+    evaluate_in(world, &topology::snapshot(world), connections, &[])
 }
 
-/// Adds assumed pods to a copy of the World, and then evaluates as [`evaluate_connections`] does.
+/// Adds assumed pods to a copy of the World, and then evaluates as [`evaluate_connections`] does. `names` has the DNS names of each
+/// connection's server.
 pub fn evaluate_with_stand_ins(
     world: &mut World,
     stand_ins: &[StandIn],
     connections: &[ConnectionKey],
+    names: &[Vec<DomainName>],
 ) -> Evaluation {
     let mut topology = topology::snapshot(world);
     for StandIn { address, party } in stand_ins {
@@ -99,7 +110,7 @@ pub fn evaluate_with_stand_ins(
             world.policy.add_stand_in(*address, endpoint);
         }
     }
-    evaluate_in(world, &topology, connections)
+    evaluate_in(world, &topology, connections, names)
 }
 
 /// Returns the ports that this node's pods have published, each as a protocol and the pod's own address and port.
@@ -122,8 +133,18 @@ pub fn node_and_name_at(world: &World, address: IpAddr) -> Option<(NodeId, Strin
     Some((node, node_name(world, node)))
 }
 
-fn evaluate_in(world: &World, topology: &impl Topology, connections: &[ConnectionKey]) -> Evaluation {
-    let decisions = connections.iter().map(|key| evaluate(world, topology, key)).collect();
+fn evaluate_in(
+    world: &World,
+    topology: &impl Topology,
+    connections: &[ConnectionKey],
+    names: &[Vec<DomainName>],
+) -> Evaluation {
+    let evaluate = |(at, key): (usize, &ConnectionKey)| {
+        let (flow, names) =
+            (flow_of(world, key, DEFAULT_CLIENT_PORT), names.get(at).map_or(&[][..], Vec::as_slice));
+        decision(world, &policies::explain_policies(world, topology, &flow, names).0)
+    };
+    let decisions = connections.iter().enumerate().map(evaluate).collect();
     let mut rules = BTreeSet::new();
     for policy in world.policy.rulebook().enforced_policies().filter(|policy| is_observable(world, policy)) {
         for direction in Direction::ALL {
@@ -144,10 +165,6 @@ fn is_observable(world: &World, policy: &Policy) -> bool {
         Kind::Object(PolicyObjectKind::AuthorizationPolicy) | Kind::Waypoint => false,
         Kind::Object(_) | Kind::NetworkPolicy => true,
     }
-}
-
-fn evaluate(world: &World, topology: &impl Topology, key: &ConnectionKey) -> Decision {
-    decision(world, &policies::explain_policies(world, topology, &flow_of(world, key, DEFAULT_CLIENT_PORT)).0)
 }
 
 fn flow_of(world: &World, key: &ConnectionKey, client_port: u16) -> Flow {
@@ -176,10 +193,18 @@ fn decision(world: &World, explanation: &Explanation) -> Decision {
 }
 
 fn describe(world: &World, flow: &Flow, decide: impl FnOnce() -> Decision) -> Option<Description> {
-    let [client, server] = [flow.client, flow.server].map(|address| owner(world, address));
+    let [client, mut server] = [flow.client, flow.server].map(|address| owner(world, address));
     if ![&client, &server].iter().any(|end| matches!(end.party.kind, PartyKind::Pod | PartyKind::UnknownPod))
     {
         return None;
+    }
+    if NAME_SERVERS.contains(&flow.server) {
+        server.party.name = NAME_SERVER.parse().ok();
+    } else if server.party.kind == PartyKind::Outside
+        && let Some((name, aliases)) =
+            lookups::latest_names(world, flow).as_deref().and_then(<[_]>::split_first)
+    {
+        (server.party.name, server.party.aliases) = (Some(name.clone()), aliases.to_vec());
     }
     let remote = |end: &Owner, address| {
         let node = end.node.filter(|node| *node != world.local.id())?;
@@ -230,6 +255,7 @@ fn pod_owner(world: &World, PodAt { node, key, name: pod }: &PodAt<'_>) -> Optio
             workload: None,
             node: Some(node_name(world, *node)),
             labels: texts(labels),
+            ..Party::default()
         };
         Owner { party, node: Some(*node), since_ms }
     };

@@ -14,6 +14,7 @@ use tartan_policy::explain::{Flow, Step};
 use tartan_policy::form::PolicyId;
 
 use crate::World;
+use crate::lookups::{self, Age};
 use crate::policy::failsafe;
 use crate::query::topology::TopologySnapshot;
 use crate::query::{forwarding, policies, survey, topology};
@@ -130,7 +131,8 @@ fn denying_step(world: &World, topology: &TopologySnapshot, connection: &Connect
     let (port, client_port) = (server.port(), client.port());
     let flow = Flow { client: client.ip(), server: server.ip(), protocol, port, client_port };
     let flow = world.policy.aliases().evaluated(flow);
-    let (explanation, _) = policies::explain_policies(world, topology, &flow);
+    let (explanation, _) =
+        policies::explain_policies(world, topology, &flow, &lookups::names(world, &flow, Age::Established));
     if explanation.verdict == Verdict::Deny {
         return explanation.decisive;
     }

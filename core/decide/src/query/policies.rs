@@ -1,7 +1,7 @@
 //! Evaluates the policies of a connection's two ends, and names their rules. `explain`, `denied` and the flow log share this.
 
 use tartan_api::explain::{RuleName, SourceLocation};
-use tartan_model::{ObjectName, PolicyName, Verdict};
+use tartan_model::{DomainName, ObjectName, PolicyName, Verdict};
 use tartan_objects::meta::Annotations;
 use tartan_objects::object::PolicyObject;
 use tartan_policy::explain::{Explanation, Flow};
@@ -11,16 +11,17 @@ use crate::World;
 use crate::query::topology::Topology;
 
 /// Evaluates the client's egress policies and the server's ingress policies. If one or both are skipped, also returns
-/// the reason.
+/// the reason. `names` are those by which the client has looked up the server.
 pub(crate) fn explain_policies(
     world: &World,
     topology: &impl Topology,
     flow: &Flow,
+    names: &[DomainName],
 ) -> (Explanation, Option<&'static str>) {
     let (directions, exemption) = topology.evaluated_directions(flow);
     let sides = directions
         .into_iter()
-        .map(|side| world.policy.rulebook().explain_side(&topology.flow_at(side, flow), side));
+        .map(|side| world.policy.rulebook().explain_side(&topology.flow_at(side, flow), side, names));
     (combine(sides), exemption)
 }
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use tartan_api::container::NAMESPACE;
 use tartan_api::explain::{Explain, Party};
-use tartan_model::{Attachment, Endpoint, Family, HostPort, NodeName, PodName};
+use tartan_model::{Attachment, DomainName, Endpoint, Family, HostPort, NodeName, PodName};
 use thiserror::Error;
 
 use crate::networks::egress;
@@ -29,6 +29,8 @@ pub enum ExplainError {
     NoLocalPod(PodName),
     #[error("there is no node {0}; `tartan nodes` lists them")]
     NoNode(NodeName),
+    #[error("{0} is a DNS name, which only a server can have")]
+    NameAsClient(DomainName),
     /// The client and the server have no address family in common.
     #[error("{from} and {to} have no address family in common")]
     NoFamily { from: Party, to: Party },
@@ -53,7 +55,7 @@ pub(crate) fn address_pairs(world: &World, query: &Explain) -> Result<Vec<(IpAdd
         for to in targets.iter().copied().filter(is_of_family) {
             let node_source = match &query.source {
                 Party::Node(name) => addresses::pod_source(world, name, to),
-                Party::Pod(_) | Party::Address(_) => None,
+                Party::Pod(_) | Party::Address(_) | Party::Name(_) => None,
             };
             match node_source {
                 Some(from) => pairs.push((from, to)),
@@ -81,9 +83,10 @@ fn leaves_by(world: &World, from: IpAddr, to: IpAddr) -> bool {
         .is_none_or(|endpoint| endpoint.routes.iter().any(|route| route.contains(to)))
 }
 
-fn party_addresses(world: &World, party: &Party) -> Result<Vec<IpAddr>, ExplainError> {
+pub(crate) fn party_addresses(world: &World, party: &Party) -> Result<Vec<IpAddr>, ExplainError> {
     match party {
         Party::Address(address) => Ok(vec![*address]),
+        Party::Name(name) => Err(ExplainError::NameAsClient(name.clone())),
         Party::Node(name) => {
             let node = world.peers.with_local(&world.local).find(|node| node.name == *name);
             let node = node.ok_or_else(|| ExplainError::NoNode(name.clone()))?;

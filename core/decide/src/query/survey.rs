@@ -81,5 +81,6 @@ pub fn with_staged(world: &World) -> Option<World> {
         workloads: workloads.clone(),
         policy,
         services: world.services.clone(),
+        lookups: world.lookups.clone(),
     })
 }

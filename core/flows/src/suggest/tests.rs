@@ -2,6 +2,8 @@ use super::*;
 use crate::fixtures::{connection, description, labels, report};
 use crate::merge_sums;
 
+const CALICO: &str = "projectcalico.org/v3";
+
 fn edge(port: u16) -> Edge {
     merge_sums(&[report("n1", &[(connection(40_000, port, 0), description("web", "db"))])]).remove(0)
 }
@@ -10,7 +12,7 @@ fn policies(cluster: &Cluster, edges: &[Edge]) -> (String, BTreeSet<String>) {
     let mut suggester = Suggester::new(cluster, Options::default());
     let is_db = |party: &Party| party.workload.as_deref() == Some("db");
     let policies = suggester.restrict(&edges.iter().collect::<Vec<_>>(), &[], is_db);
-    let text = policies.iter().map(Policy::to_yaml).collect::<Vec<_>>().join("---\n");
+    let text = policies.iter().map(|it| it.to_yaml(CALICO)).collect::<Vec<_>>().join("---\n");
     assert!(text.is_empty() || tartan_objects::object::parse("suggested", &text).is_ok(), "{text}");
     (text, suggester.warnings())
 }
@@ -115,8 +117,9 @@ fn a_dns_server_accepts_all_pods_over_both_protocols() {
     let ports = "ports:\n        - {protocol: TCP, port: 53}\n        - {protocol: UDP, port: 53}\n";
     let (text, _) = policies(&Cluster::default(), std::slice::from_ref(&lookup));
     assert!(text.contains(&format!("- namespaceSelector: {{}}\n      {ports}")), "{text}");
-    let text =
-        Suggester::new(&Cluster::default(), Options::default()).default_deny("ops", &[&lookup]).to_yaml();
+    let text = Suggester::new(&Cluster::default(), Options::default())
+        .default_deny("ops", &[&lookup])
+        .to_yaml(CALICO);
     assert!(
         text.contains("podSelector: {}") && text.contains("ingress: []") && text.ends_with(ports),
         "{text}"
@@ -133,7 +136,7 @@ fn a_container_without_labels_is_selected_by_name_unless_it_is_gone() {
     let (text, _) = policies(&cluster, std::slice::from_ref(&edge));
     assert!(text.contains("{tartan.dev/name: db}") && text.contains("ingress: []"), "{text}");
     let mut wide = Suggester::new(&cluster, Options { whole_namespaces: true, ..Options::default() });
-    assert!(wide.allow(&edge, Side::Ingress).unwrap().to_yaml().contains("matchLabels: {}"));
+    assert!(wide.allow(&edge, Side::Ingress).unwrap().to_yaml(CALICO).contains("matchLabels: {}"));
 }
 
 #[test]

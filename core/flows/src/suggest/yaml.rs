@@ -38,6 +38,32 @@ pub(super) fn document(policy: &Policy, api_version: &str, kind: &str) -> String
     lines.join("\n") + "\n"
 }
 
+/// Returns the Calico policy with the rules by DNS name and a document separator, or nothing if there are no such rules.
+pub(super) fn names_document(policy: &Policy, api_version: &str, kind: &str) -> String {
+    if !policy.has_names() {
+        return String::new();
+    }
+    let selector: Vec<String> =
+        policy.selector.iter().map(|(key, value)| format!("{key} == \"{value}\"")).collect();
+    let mut lines = vec![
+        format!("apiVersion: {api_version}"),
+        format!("kind: {kind}"),
+        "metadata:".into(),
+        format!("  name: {}", scalar(&format!("{}-names", policy.name))),
+        format!("  namespace: {}", scalar(&policy.namespace)),
+        "spec:".into(),
+        format!("  selector: {}", scalar(&selector.join(" && "))),
+        "  types: [Egress]".into(),
+        "  egress:".into(),
+    ];
+    for ((protocol, port), names) in &policy.names {
+        let protocol = ProtocolNumber(*protocol).word().to_uppercase();
+        lines.push(format!("    - action: Allow\n      protocol: {protocol}\n      destination:\n        ports: [{port}]\n        domains:"));
+        lines.extend(names.iter().map(|name| format!("          - {}", scalar(name.as_str()))));
+    }
+    lines.join("\n") + "\n---\n"
+}
+
 /// Returns a direction's policy type, the key of its rules, and the key of a rule's peers.
 fn words(side: Side) -> (&'static str, &'static str, &'static str) {
     match side {

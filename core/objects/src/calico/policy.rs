@@ -212,6 +212,8 @@ impl CalicoPolicySpec {
         } else if is_early && !self.apply_on_forward {
             let key = if self.pre_dnat { "preDNAT" } else { "doNotTrack" };
             (key, "this key also affects forwarded traffic: set applyOnForward: true")
+        } else if self.apply_on_forward && self.egress.iter().any(CalicoRule::has_domains) {
+            ("applyOnForward", "domains works only for pods, not in the policies of host endpoints")
         } else if let Some((key, _)) = selectors.into_iter().find(asks_global) {
             (key, "global() is allowed only in the namespaceSelector of a rule")
         } else {

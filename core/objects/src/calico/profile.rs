@@ -33,6 +33,8 @@ impl Checked for Profile {
     }
 
     fn mistake(&self) -> Mistake {
-        mistake_in_rules(&self.spec.ingress, &self.spec.egress)
+        let has_domains = self.spec.egress.iter().any(CalicoRule::has_domains);
+        let by_name = has_domains.then(|| ("egress", "domains works only for pods, not in profiles".into()));
+        by_name.or_else(|| mistake_in_rules(&self.spec.ingress, &self.spec.egress))
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use tartan_model::{Cidr, Family, Name, ObjectName, ProtocolNumber};
+use tartan_model::{Cidr, DomainPattern, Family, Name, ObjectName, ProtocolNumber};
 use tartan_selector::Selector;
 
 use super::ObjectSelector;
@@ -86,6 +86,9 @@ pub struct EntityRule {
     /// The endpoint must be a backend of this Service. The Service's namespace defaults to the policy's.
     #[serde(with = "service", skip_serializing_if = "Option::is_none")]
     pub services: Option<ObjectName>,
+    /// The client must have looked up the address by one of these names.
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    pub domains: Vec<DomainPattern>,
     /// The port must be one of these.
     #[serde(with = "ports", skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<Ports>,
@@ -174,6 +177,11 @@ impl CalicoRule {
         }
     }
 
+    /// Returns true if the rule matches servers by DNS name.
+    pub fn has_domains(&self) -> bool {
+        !self.destination.domains.is_empty()
+    }
+
     /// Returns the reason why Calico would reject this rule, although Tartan can evaluate it.
     pub fn rejection_reason(&self) -> Option<&'static str> {
         let mut nets = [&self.source, &self.destination]
@@ -226,6 +234,12 @@ impl CalicoRule {
             Some("http needs an ingress rule with the action Allow, and no protocol but TCP")
         } else if self.http.iter().flat_map(|http| &http.paths).any(HttpPath::is_impossible) {
             Some("HTTP paths must begin with / and contain no space, ? or #")
+        } else if !self.source.domains.is_empty()
+            || self.has_domains() && (direction, self.action) != (Direction::Egress, RuleAction::Allow)
+        {
+            Some("domains is allowed only in the destination of egress rules with the action Allow")
+        } else if self.has_domains() && peer.names_more_than_domains() {
+            Some("domains can be combined only with ports, notPorts and notNets; write a separate rule")
         } else if own.services.is_some() {
             Some(
                 "services is allowed only in the source of ingress rules and the destination of egress rules",
@@ -297,6 +311,12 @@ impl EntityRule {
             || self.not_selector.is_some()
             || self.namespace_selector.is_some()
             || self.service_accounts.is_some()
+    }
+
+    /// Returns true if keys are set that cannot be combined with `domains`.
+    fn names_more_than_domains(&self) -> bool {
+        let (domains, ports, not_ports, not_nets) = Default::default();
+        !EntityRule { domains, ports, not_ports, not_nets, ..self.clone() }.is_empty()
     }
 
     fn wrong_global(&self) -> Option<&'static str> {

@@ -1,6 +1,8 @@
 //! The ClusterNetwork settings that are stored under separate keys, because the oldest agents that can use the store
 //! would reject them.
 
+use std::net::IpAddr;
+
 use serde::{Deserialize, Serialize};
 use tartan_model::{Cidr, Encryption, Feature, Path};
 
@@ -91,6 +93,8 @@ newer_settings! {
     node_source_address: NodeSourceAddress = Feature::NodeSourceAddress,
     services: bool = Feature::Services,
     service_ranges: Vec<Cidr> = Feature::Services,
+    trusted_resolvers: Vec<IpAddr> = Feature::DnsNames,
+    lookup_grace_seconds: u32 = Feature::DnsNames,
 }
 
 impl ExtendedSettings {

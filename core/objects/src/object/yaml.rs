@@ -79,12 +79,8 @@ impl AliasBudget {
 /// Avoids saying "this line", because the parser may report the previous line.
 const TAB: &str = "a line is indented with a tab; use spaces";
 
-const NO_DNS_NAMES: &str = "rules by DNS name are not supported yet; list the addresses in `nets`";
-
 /// Prefixes of the parser's error messages, each with the replacement that users see.
-const REASONS: [(&str, &str); 24] = [
-    ("unknown field `domains`", NO_DNS_NAMES),
-    ("unknown field `allowedEgressDomains`", NO_DNS_NAMES),
+const REASONS: [(&str, &str); 22] = [
     (
         "alias references unknown anchor",
         "this YAML alias refers to another object in the list; replace it with the value",

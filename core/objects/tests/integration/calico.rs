@@ -150,7 +150,7 @@ fn a_pool_can_be_restricted_to_some_pods() {
 }
 
 #[test]
-fn a_pool_for_services_or_tunnels_is_not_for_pods() {
+fn a_pool_real_or_tunnels_is_not_for_pods() {
     let spec = |uses: &str| pool(&format!("  cidr: 10.7.0.0/16\n  allowedUses: [{uses}]")).spec;
     assert!(spec("Workload, Tunnel").is_for_pods() && !spec("LoadBalancer").is_for_pods());
     let remarks = |rest: &str| {

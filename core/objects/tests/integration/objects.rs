@@ -22,7 +22,7 @@ fn refused_spec(spec: &str) -> String {
 
 #[test]
 fn unknown_and_duplicate_keys_are_rejected() {
-    assert_snapshot!(refused_spec("  pool: []"), @"net.yaml:5:3: unknown field `pool`, expected one of preset, pools, fabric, paths, attachment, vxlan, bgp, masquerade, masqueradeExempt, mtu, policy, egressToNode, encryption, serviceMesh, fastPath, flowLog, nodeSourceAddress, services, serviceRanges");
+    assert_snapshot!(refused_spec("  pool: []"), @"net.yaml:5:3: unknown field `pool`, expected one of preset, pools, fabric, paths, attachment, vxlan, bgp, masquerade, masqueradeExempt, mtu, policy, egressToNode, encryption, serviceMesh, fastPath, flowLog, nodeSourceAddress, services, serviceRanges, trustedResolvers, lookupGraceSeconds");
     assert_snapshot!(refused_spec("  vxlan: {vni: 1, prot: 8472}"), @"net.yaml:5:19: unknown field `prot`, expected one of vni, port, driver");
     assert_snapshot!(refused_spec("  preset: flannel\n  preset: flannel"), @"net.yaml:6:3: duplicate mapping key: preset");
 }
@@ -163,6 +163,8 @@ spec:
                 node_source_address: None,
                 services: None,
                 service_ranges: None,
+                trusted_resolvers: None,
+                lookup_grace_seconds: None,
             },
             ..cluster_network("default")
         }
@@ -374,6 +376,8 @@ fn any_spec() -> impl Strategy<Value = Spec> {
             node_source_address: None,
             services: None,
             service_ranges: None,
+            trusted_resolvers: None,
+            lookup_grace_seconds: None,
         }
     })
 }

@@ -223,7 +223,10 @@ impl Effects {
             return Some(("AllowsEverything", message.into(), None));
         }
         // Whether an HTTP rule decides anything depends on the requests, which the lint does not know.
-        if self.is_partial || decides || expanded.iter().any(|rule| rule.request.is_some()) {
+        if self.is_partial
+            || decides
+            || expanded.iter().any(|rule| rule.request.is_some() || rule.names().next().is_some())
+        {
             return None;
         }
         // Users often write a rule for each IP family even in a single-stack cluster, so do not report the unused one.
@@ -321,10 +324,8 @@ fn waypoint_blocked<K: Key>(engine: &Engine<K>, pod: &Endpoint, family: Family) 
 /// Returns each selector of a rule as a peer condition of its own, without the rule's other conditions.
 pub(super) fn selectors(rule: &Rule) -> Vec<PeerMatch> {
     let remotes = rule.own.iter().chain(rule.peers.iter().flatten());
-    let alone = remotes.filter(|remote| remote.selector.is_some()).map(|remote| PeerMatch {
-        selector: remote.selector.clone(),
-        pods_only: remote.pods_only,
-        ..PeerMatch::default()
+    let alone = remotes.filter(|remote| remote.selector.is_some() && remote.names.is_none()).map(|remote| {
+        PeerMatch { selector: remote.selector.clone(), pods_only: remote.pods_only, ..PeerMatch::default() }
     });
     alone.collect()
 }

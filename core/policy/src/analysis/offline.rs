@@ -337,6 +337,7 @@ impl OfflineCluster {
             PartyRef::Address(address) => return Ok(vec![*address]),
             PartyRef::Node(node) => format!("node:{node}"),
             PartyRef::Pod(pod) => pod.to_string(),
+            PartyRef::Name(_) => return Err(UnknownParty::NotFound(asked.clone())),
         };
         let party = self.parties.iter().find(|party| party.name == name);
         party.map(|party| party.addresses.clone()).ok_or_else(|| UnknownParty::NotFound(asked.clone()))

@@ -245,6 +245,7 @@ impl<K: Key> Engine<K> {
 /// Converts a host endpoint into a network set with its addresses and labels, which is how rules match it as a peer.
 fn as_network_set(host: &Endpoint) -> NetworkSet {
     NetworkSet {
+        domains: Vec::new(),
         namespace: None,
         labels: host.labels.clone(),
         backends: None,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tartan_model::Name;
+use tartan_model::{Name, NameSet};
 
 use super::{Changes, Engine, HostIdentity, Identity, IdentityId, Key, PeerSetId, labels};
 use crate::form::{Direction, Endpoint, Policy, Rule, Stage, StageVerdict};
@@ -41,6 +41,26 @@ impl<K: Key> Engine<K> {
             return [None, None];
         }
         [0, 1].map(|direction| pods.clone().filter_map(|entry| *entry.identities.get(direction)?).min())
+    }
+
+    /// Returns the sets of names that the egress rules of a local pod allow, sorted by ID.
+    pub fn name_sets(&self, key: &K) -> Vec<Arc<NameSet>> {
+        let [_, egress] = self.identities_of(key);
+        let Some(identity) = egress.and_then(|id| self.identity(id)) else { return Vec::new() };
+        let ids = identity.classes.iter().map(|class| class.peers).chain([identity.otherwise]);
+        let peer_sets = ids.filter_map(|id| self.peer_sets.get(&id));
+        let mut sets: Vec<Arc<NameSet>> =
+            peer_sets.flat_map(|set| set.non_pod.name_sets()).cloned().collect();
+        sets.sort_unstable_by_key(|set| set.id);
+        sets.dedup_by_key(|set| set.id);
+        sets
+    }
+
+    /// Returns the NetworkSets and GlobalNetworkSets with their labels, or nothing if none of them has DNS names.
+    pub(crate) fn sets_if_any_has_names(&self) -> Vec<(&NetworkSet, EndpointLabels<'_>)> {
+        let has_names = self.sets.of_objects().any(|set| !set.domains.is_empty());
+        let sets = has_names.then(|| self.sets.of_objects()).into_iter().flatten();
+        sets.map(|set| (set, set.labels(&self.namespaces))).collect()
     }
 
     /// Returns the labels of a namespace, or `None` if the Namespace object is unknown.

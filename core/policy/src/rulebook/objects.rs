@@ -64,9 +64,9 @@ pub(super) fn takes_effect(action: StagedAction) -> bool {
 }
 
 pub(super) fn network_set(object: &PolicyObject) -> Option<NetworkSet> {
-    let (nets, namespace) = match object {
-        PolicyObject::NetworkSet(set) => (&set.spec.nets, Some(set.metadata.namespace.clone())),
-        PolicyObject::GlobalNetworkSet(set) => (&set.spec.nets, None),
+    let (spec, namespace) = match object {
+        PolicyObject::NetworkSet(set) => (&set.spec, Some(set.metadata.namespace.clone())),
+        PolicyObject::GlobalNetworkSet(set) => (&set.spec, None),
         _ => return None,
     };
     Some(NetworkSet {
@@ -74,7 +74,8 @@ pub(super) fn network_set(object: &PolicyObject) -> Option<NetworkSet> {
         labels: Arc::new(object.labels().clone()),
         backends: None,
         ports: Vec::new(),
-        addresses: AddressRanges::of(nets.iter().copied()),
+        addresses: AddressRanges::of(spec.nets.iter().copied()),
+        domains: spec.allowed_egress_domains.clone(),
     })
 }
 

@@ -42,6 +42,7 @@ impl<K: Key> Rulebook<K> {
         self.pools = pools.clone();
         self.invalidation = CacheInvalidation::All;
         let set = NetworkSet {
+            domains: Vec::new(),
             namespace: None,
             labels: Arc::default(),
             backends: Some(POOLS.into()),

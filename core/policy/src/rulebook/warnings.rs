@@ -9,7 +9,7 @@ use tartan_objects::object::PolicyObjectKind;
 use super::Rulebook;
 use crate::cluster_policy;
 use crate::engine::{DEFAULT_ALLOW, Key};
-use crate::form::{Endpoint, Policy, PolicyId, Rule};
+use crate::form::{Direction, Endpoint, Policy, PolicyId, Rule, Stage};
 use crate::labels::ACCOUNT;
 
 /// Maximum number of pods listed in a warning.
@@ -83,6 +83,23 @@ impl<K: Key> Rulebook<K> {
                 profile: profile.clone(),
             })
         });
+        let of_hosts = self
+            .hosts
+            .iter()
+            .filter(|(_, host)| host.local)
+            .filter_map(|(key, _)| self.engine.with_slot(key));
+        let of_hosts =
+            of_hosts.flat_map(|(slot, _)| self.engine.policies_of(slot, Direction::Egress, Stage::Local));
+        let with_names: BTreeSet<&PolicyId> = of_hosts
+            .filter(|it| it.all_rules().any(|rule| rule.names().next().is_some()))
+            .map(|it| &it.id)
+            .collect();
+        let on_hosts = with_names.into_iter().map(|id| PolicyWarning::Hazard {
+            object: id.clone(),
+            reason:
+                "its DNS names allow nothing for this node's host endpoint, because they work only for pods"
+                    .into(),
+        });
         let hazards = self.objects.iter().filter_map(|((kind, name), object)| {
             Some(PolicyWarning::Hazard {
                 reason: object.rejection_reason()?,
@@ -94,6 +111,7 @@ impl<K: Key> Rulebook<K> {
             .chain(istio_only)
             .chain(closed)
             .chain(hazards)
+            .chain(on_hosts)
             .chain(no_profile)
             .collect()
     }

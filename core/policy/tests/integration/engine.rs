@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use proptest::prelude::*;
-use tartan_model::{Direction, NodeName, PolicyName, Verdict};
+use tartan_model::{Direction, DomainName, NodeName, PolicyName, Verdict};
 use tartan_objects::endpoint::valid_labels;
 use tartan_objects::label::LabelSelector;
 use tartan_objects::meta::{Annotations, ObjectMeta};
@@ -53,6 +53,24 @@ proptest! {
         }
     }
 
+    #[test]
+    fn rules_by_name_agree_with_the_reference(
+        (cluster, flows) in generate::cluster_with_names(),
+    ) {
+        let cluster = without_early_stages(cluster);
+        let book = load_cluster(&cluster, None);
+        let mut tables = Tables::of(&book);
+        for flow in flows.iter().filter(|flow| cluster.exemption(flow).is_none()) {
+            let expected = verdict(&cluster, flow);
+            let names: Vec<DomainName> = cluster.names_of(flow).iter().map(|name| name.parse().unwrap()).collect();
+            let sides = Direction::ALL.map(|direction| book.explain_side(&engine_flow(flow), direction, &names));
+            let is_allowed = sides.iter().all(|side| side.verdict == Verdict::Allow);
+            prop_assert_eq!(is_allowed, expected == Verdict::Allow, "{:?} {:?}", flow, sides);
+            tables.server_names = names;
+            prop_assert_eq!(tables.allows(flow), is_allowed, "{:?} {:?}", flow, sides);
+        }
+    }
+
     /// The analysis relies on this property when it evaluates one sample address for a whole class.
     #[test]
     fn indistinguishable_addresses_get_equal_verdicts(
@@ -73,6 +91,20 @@ proptest! {
             prop_assert_eq!(verdict, first, "{:?}", flow);
         }
     }
+}
+
+/// Checks that the property above can fail.
+#[test]
+fn generated_lookups_change_verdicts() {
+    let mut runner = proptest::test_runner::TestRunner::deterministic();
+    let depends_on_lookups = |_: &u32| {
+        let tree = generate::cluster_with_names().new_tree(&mut runner).unwrap();
+        let (cluster, flows) = proptest::strategy::ValueTree::current(&tree);
+        let without = Cluster { lookups: Vec::new(), ..cluster.clone() };
+        flows.iter().any(|flow| verdict(&cluster, flow) != verdict(&without, flow))
+    };
+    let count = (0..300).filter(depends_on_lookups).count();
+    assert!(count >= 30, "only {count} of 300 clusters");
 }
 
 fn node(name: &str) -> NodeName {
@@ -97,7 +129,7 @@ proptest! {
             known.filter(|one| one.addresses.contains(&address)).any(wanted)
         };
         for flow in flows.iter().filter(|flow| cluster.exemption(flow).is_none()) {
-            let denies = |direction| all.explain_side(&engine_flow(flow), direction).verdict == Verdict::Deny;
+            let denies = |direction| all.explain_side(&engine_flow(flow), direction, &[]).verdict == Verdict::Deny;
             let is_here = |address| has(address, |one| one.local);
             let is_between_pods =
                 has(flow.from, |one| one.local && !one.is_host()) && has(flow.to, |one| !one.is_host());

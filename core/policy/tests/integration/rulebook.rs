@@ -104,7 +104,7 @@ fn peers<'a>(book: &'a Book, pod: &'static str) -> PeerSetView<'a> {
 
 /// Returns the IDs of the address sets that a peer set looks up, in order.
 fn address_set_ids(peers: PeerSetView<'_>) -> Vec<u64> {
-    peers.tiers.iter().flat_map(|tier| &tier.steps).map(|(id, _)| *id).collect()
+    peers.tiers.iter().flat_map(|tier| &tier.steps).filter_map(|(set, _)| set.address_set()).collect()
 }
 
 fn network_set(name: &str, labels: &str, nets: &str) -> String {

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tartan_model::{Direction, NodeName, Stage, StageVerdict};
+use tartan_model::{Direction, DomainName, NodeName, Stage, StageVerdict};
 use tartan_objects::endpoint::valid_labels;
 use tartan_objects::object::PolicyObject;
 use tartan_oracle::reference::{self, Cluster, Flow};
 use tartan_policy::form::{Endpoint, NamedPort};
 use tartan_policy::{
-    Changes, HostIdentity, Identity, IdentityId, PeerSetId, PeerTier, PortClass, RangeVerdict, Rulebook,
-    explain, host_endpoint,
+    Changes, HostIdentity, Identity, IdentityId, PeerLookup, PeerSetId, PeerTier, PortClass, RangeVerdict,
+    Rulebook, explain, host_endpoint,
 };
 
 /// Identifies a pod by its index in `Cluster::pods`, or a host endpoint by its index in `Cluster::objects`.
@@ -35,6 +35,8 @@ pub(crate) struct Tables {
     peer_sets: BTreeMap<PeerSetId, PeerSet>,
     members: BTreeMap<(PeerSetId, IpAddr), StageVerdict>,
     address_sets: BTreeMap<u64, Arc<[(IpAddr, IpAddr)]>>,
+    /// The names by which the client of the evaluated flow has looked up its server.
+    pub(crate) server_names: Vec<DomainName>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -180,9 +182,12 @@ impl Tables {
     /// Returns a peer set's verdict for an address that has no entry of its own.
     fn evaluate_peer_set(&self, set: &PeerSet, address: IpAddr) -> StageVerdict {
         assert!(set.ranges.is_empty() || set.tiers.is_empty());
-        let is_in = |id: &u64| {
-            let ranges = self.address_sets.get(id).unwrap();
-            ranges.iter().any(|(first, last)| is_within((*first, *last), address))
+        let is_in = |set: &PeerLookup| match set {
+            PeerLookup::Addresses(id) => {
+                let ranges = self.address_sets.get(id).unwrap();
+                ranges.iter().any(|(first, last)| is_within((*first, *last), address))
+            }
+            PeerLookup::Names(set) => set.matches(&self.server_names, address),
         };
         for tier in &set.tiers {
             let step = tier.steps.iter().find(|(id, _)| is_in(id));

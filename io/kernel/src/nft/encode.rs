@@ -16,6 +16,8 @@ use crate::wire::{Attributes, octets};
 
 /// How long an element of a counter set is kept after the last packet that matched it: one day.
 const COUNTER_TIMEOUT_MS: u64 = 24 * 60 * 60 * 1000;
+/// How long the measured rate of a key is kept after its last packet.
+const RATE_TIMEOUT_SECONDS: u32 = 60;
 
 impl Batch {
     /// Creates a table, or changes the flags of an existing one.
@@ -100,7 +102,7 @@ pub(super) fn encode_set(table: TableId, set: &Set) -> Attributes {
     let is_concat = set.is_interval && set.key.len() > 1;
     let flags = match set.data {
         Data::None => 0,
-        Data::Counter => NFT_SET_TIMEOUT | NFT_SET_EVAL,
+        Data::Counter | Data::Dynamic => NFT_SET_TIMEOUT | NFT_SET_EVAL,
         Data::Verdict | Data::Values(_) => NFT_SET_MAP,
         Data::Learned(_) => NFT_SET_MAP | NFT_SET_TIMEOUT | NFT_SET_EVAL,
     };
@@ -126,7 +128,7 @@ pub(super) fn encode_set(table: TableId, set: &Set) -> Attributes {
         Data::Values(value) | Data::Learned(value) => {
             all.number(NFTA_SET_DATA_TYPE, type_of(value).0).number(NFTA_SET_DATA_LEN, type_of(value).1)
         }
-        Data::None | Data::Counter => all,
+        Data::None | Data::Counter | Data::Dynamic => all,
     };
     if hints.len() > 0 {
         all = all.nested(NFTA_SET_DESC, hints);
@@ -249,7 +251,25 @@ fn expressions(statement: &Statement) -> Vec<Attributes> {
         Statement::Between(field, first, last) => {
             vec![load(*field, 0), compare(NFT_CMP_GTE, &[*first]), compare(NFT_CMP_LTE, &[*last])]
         }
-        Statement::Limit(rate) => vec![limit(*rate)],
+        Statement::Limit(rate) => vec![limit(*rate, 0)],
+        Statement::OverRate(set, key, rate) => dynamic(set, key, NFT_DYNSET_OP_UPDATE, |update| {
+            with_timeout(update, RATE_TIMEOUT_SECONDS).nested(NFTA_DYNSET_EXPR, limit(*rate, NFT_LIMIT_F_INV))
+        }),
+        Statement::Update(set, key, seconds) => dynamic(set, key, NFT_DYNSET_OP_UPDATE, |update| {
+            seconds.iter().copied().fold(update, with_timeout)
+        }),
+        Statement::Delete(set, key) => dynamic(set, key, NFT_DYNSET_OP_DELETE, |delete| delete),
+        Statement::Queue(number) => {
+            let queue = Attributes::default().bytes(NFTA_QUEUE_NUM, &number.to_be_bytes());
+            vec![expression("queue", queue.bytes(NFTA_QUEUE_FLAGS, &QUEUE_BYPASS.to_be_bytes()))]
+        }
+        Statement::XtablesQueue(number) => {
+            // `struct xt_NFQ_info_v3`: the first queue, the number of queues, flags and padding.
+            let info = [*number, 1, QUEUE_BYPASS, 0].map(u16::to_ne_bytes).concat();
+            let target = Attributes::default().text(NFTA_TARGET_NAME, "NFQUEUE").number(NFTA_TARGET_REV, 3);
+            vec![expression("target", target.bytes(NFTA_TARGET_INFO, &info))]
+        }
+        Statement::IsConfirmed => has_any(load_ct(NFT_CT_STATUS, None, 0), IPS_CONFIRMED),
         Statement::Log(group, prefix) => {
             let data = Attributes::default().bytes(NFTA_LOG_GROUP, &group.to_be_bytes());
             vec![expression("log", data.text(NFTA_LOG_PREFIX, prefix))]
@@ -389,13 +409,13 @@ const fn state_bit(state: CtState) -> u32 {
     }
 }
 
-fn limit(per_second: u32) -> Attributes {
+fn limit(per_second: u32, flags: u32) -> Attributes {
     let data = Attributes::default()
         .bytes(NFTA_LIMIT_RATE, &u64::from(per_second).to_be_bytes())
         .bytes(NFTA_LIMIT_UNIT, &1u64.to_be_bytes())
         .number(NFTA_LIMIT_BURST, per_second)
         .number(NFTA_LIMIT_TYPE, NFT_LIMIT_PKTS);
-    expression("limit", data.number(NFTA_LIMIT_FLAGS, 0))
+    expression("limit", data.number(NFTA_LIMIT_FLAGS, flags))
 }
 
 /// Replaces the first register with `(register & mask) ^ xor`. Marks and conntrack states are in host byte order.
@@ -465,15 +485,29 @@ fn load_fields(fields: &[Field], mut register: u32) -> (Vec<Attributes>, u32) {
     (all, register)
 }
 
+/// Loads a key, and applies an operation to it in a dynamic set. `configure` adds further attributes.
+fn dynamic(
+    set: &str,
+    key: &[Field],
+    operation: u32,
+    configure: impl Fn(Attributes) -> Attributes,
+) -> Vec<Attributes> {
+    let data = Attributes::default()
+        .text(NFTA_DYNSET_SET_NAME, set)
+        .number(NFTA_DYNSET_OP, operation)
+        .number(NFTA_DYNSET_SREG_KEY, NFT_REG32_00);
+    [load_fields(key, 0).0, vec![expression("dynset", configure(data))]].concat()
+}
+
+fn with_timeout(update: Attributes, seconds: u32) -> Attributes {
+    update.bytes(NFTA_DYNSET_TIMEOUT, &(u64::from(seconds) * 1000).to_be_bytes())
+}
+
 fn learn(map: &str, key: &[Field], value: &[Field], seconds: u32) -> Vec<Attributes> {
-    let (key, register) = load_fields(key, 0);
-    let update = Attributes::default()
-        .text(NFTA_DYNSET_SET_NAME, map)
-        .number(NFTA_DYNSET_OP, NFT_DYNSET_OP_UPDATE)
-        .number(NFTA_DYNSET_SREG_KEY, NFT_REG32_00)
-        .number(NFTA_DYNSET_SREG_DATA, NFT_REG32_00 + register)
-        .bytes(NFTA_DYNSET_TIMEOUT, &(u64::from(seconds) * 1000).to_be_bytes());
-    [key, load_fields(value, register).0, vec![expression("dynset", update)]].concat()
+    let (_, register) = load_fields(key, 0);
+    dynamic(map, &[key, value].concat(), NFT_DYNSET_OP_UPDATE, |update| {
+        with_timeout(update.number(NFTA_DYNSET_SREG_DATA, NFT_REG32_00 + register), seconds)
+    })
 }
 
 /// Loads the type of the source address (`NFTA_FIB_F_SADDR`) or destination address (`NFTA_FIB_F_DADDR`) into the first
@@ -658,6 +692,7 @@ fn source_of(field: Field) -> FieldSource {
         Field::NdTarget => payload(NFT_PAYLOAD_TRANSPORT_HEADER, 8, 16),
         Field::Vni => payload(NFT_PAYLOAD_TRANSPORT_HEADER, 12, 3),
         Field::UdpPayload(offset) => payload(NFT_PAYLOAD_TRANSPORT_HEADER, 8 + u32::from(offset), 8),
+        Field::Raw { offset, length } => payload(NFT_PAYLOAD_TRANSPORT_HEADER, offset.into(), length.into()),
         Field::WasDecrypted => FieldSource::Meta { key: NFT_META_SECPATH, length: 1 },
         Field::WillBeEncrypted => FieldSource::Route { key: NFT_RT_XFRM, length: 1 },
     }

@@ -108,7 +108,8 @@ pub(crate) fn flowtables(nft: &mut Nftables) -> Result<Vec<String>, KernelError>
 
 pub(super) fn is_own_table(name: &str) -> bool {
     TableId::is_in_ruleset(name)
-        || [policy::TABLE, policy::TEMPORARY_TABLE, name_server::TABLE].contains(&name)
+        || [policy::TABLE, policy::TEMPORARY_TABLE, name_server::TABLE, tartan_dataplane::lookups::TABLE]
+            .contains(&name)
 }
 
 fn hook(body: &[u8]) -> Option<u32> {

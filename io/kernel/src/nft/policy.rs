@@ -9,6 +9,7 @@
 
 mod compare;
 mod elements;
+mod learned;
 mod phase;
 mod read;
 mod remote;
@@ -17,6 +18,7 @@ mod write;
 
 use std::collections::BTreeSet;
 
+use tartan_dataplane::lookups::learned::LearnedAddress;
 use tartan_dataplane::nftables::TableId;
 use tartan_dataplane::policy::{
     Direction, Epoch, PolicyRow, PolicyTable, Stage, TABLE, TEMPORARY_TABLE, rules,
@@ -53,6 +55,8 @@ pub(crate) struct Policy {
     has_cleared_marks: bool,
     /// True from a failed replacement until the next [`Policy::read`]. The table may have lost rows that the caller still relies on.
     has_lost_rows: bool,
+    /// The number of times that this process has written the table's static parts.
+    pub(crate) static_writes: u64,
 }
 
 /// The state of the policy table that is cached between transactions.
@@ -90,6 +94,7 @@ impl Policy {
             has_written: false,
             has_cleared_marks: false,
             has_lost_rows: false,
+            static_writes: 0,
         })
     }
 
@@ -118,6 +123,18 @@ impl Policy {
     /// Fails if nftables cannot be read.
     pub(crate) fn denied(&mut self) -> Result<Vec<(Option<Direction>, u64)>, KernelError> {
         read::deny_counters(&mut self.writer.nft)
+    }
+
+    /// Returns the addresses that pods have looked up, each with true if it has expired.
+    ///
+    /// # Errors
+    /// Fails if nftables cannot be read.
+    pub(crate) fn learned(&mut self) -> Result<Vec<(LearnedAddress, bool)>, KernelError> {
+        Ok(learned::elements(&mut self.writer.nft)?.iter().filter_map(learned::decode).collect())
+    }
+
+    pub(crate) fn clear_learned(&mut self) {
+        learned::clear(&mut self.writer.nft);
     }
 
     /// Creates conntrack entries for TCP connections that were established before connection tracking started.
@@ -371,7 +388,8 @@ impl Policy {
         if found.owner.is_some_and(|owner| owner != self.writer.nft.port_id()) {
             return Err(vec![(Origin::Table, Refused::from_errno(libc::EPERM))]);
         }
-        Ok(NewTable::new(table, changes, found.rows))
+        let learned = learned::elements(&mut self.writer.nft).map_err(|error| read_failure(&error))?;
+        Ok(NewTable::new(table, changes, found.rows, learned))
     }
 
     /// Updates the cached state after a successful commit.
@@ -380,6 +398,7 @@ impl Policy {
         let state = self.state.get_or_insert_default();
         if let Some(table) = changes.iter().find_map(RowChange::table) {
             *state = TableState { epoch: Some(table.epoch), is_damaged: false, exists: true };
+            self.static_writes += u64::from(mode.recreate || !self.has_written);
             self.has_written = true;
         }
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tartan_dataplane::nftables::{Set, Table, TableId};
+use tartan_dataplane::nftables::{Chain, Set, Table, TableId};
 use tartan_model::IfName;
 
 use super::elements;
@@ -27,14 +27,18 @@ impl TemporaryTable {
         let (mut owner, mut batch) = (Nftables::open()?, Batch::default());
         batch.add_table(table.id.family, table.id.name, NFT_TABLE_F_OWNER);
         batch.fill_table(table);
-        match owner.commit(&batch).err().and_then(|errors| errors.into_iter().next()) {
-            None => Ok(TemporaryTable { owner, id: table.id }),
-            Some((_, source)) => Err(KernelError::Refused {
-                action: "create",
-                object: format!("table {}", table.id.name),
-                source,
-            }),
-        }
+        commit(&mut owner, table.id, &batch)?;
+        Ok(TemporaryTable { owner, id: table.id })
+    }
+
+    /// Replaces the rules of a chain.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects a rule.
+    pub fn put_chain(&mut self, chain: Chain) -> Result<(), KernelError> {
+        let mut batch = Batch::default();
+        batch.put_chains(self.id, &[chain]);
+        commit(&mut self.owner, self.id, &batch)
     }
 
     /// Returns the packets that a counter set has counted for each interface.
@@ -45,4 +49,9 @@ impl TemporaryTable {
         let counters = elements::dump(&mut self.owner, self.id, set, elements::decode_counter)?;
         Ok(counters.into_iter().map(|(interface, packets, _)| (interface, packets)).collect())
     }
+}
+
+fn commit(owner: &mut Nftables, table: TableId, batch: &Batch) -> Result<(), KernelError> {
+    let Some((_, source)) = owner.commit(batch).err().into_iter().flatten().next() else { return Ok(()) };
+    Err(KernelError::Refused { action: "create", object: format!("table {}", table.name), source })
 }

@@ -220,6 +220,7 @@ pub(crate) const NFTA_LOOKUP_FLAGS: u16 = 5;
 
 // enum nft_dynset_ops
 pub(crate) const NFT_DYNSET_OP_UPDATE: u32 = 1;
+pub(crate) const NFT_DYNSET_OP_DELETE: u32 = 2;
 
 // enum nft_dynset_attributes
 pub(crate) const NFTA_DYNSET_SET_NAME: u16 = 1;
@@ -453,3 +454,11 @@ pub(crate) const BYTEORDER_HOST_ENDIAN: u32 = 1;
 pub(crate) const NFTNL_UDATA_SET_KEYBYTEORDER: u8 = 0;
 pub(crate) const NFTNL_UDATA_SET_DATABYTEORDER: u8 = 1;
 pub(crate) const NFTNL_UDATA_RULE_COMMENT: u8 = 0;
+
+// The expression `queue`. `NFT_QUEUE_FLAG_BYPASS` and xtables' `NFQ_FLAG_BYPASS` have the same value.
+pub(crate) const NFTA_QUEUE_NUM: u16 = 1;
+pub(crate) const NFTA_QUEUE_FLAGS: u16 = 3;
+pub(crate) const QUEUE_BYPASS: u16 = 1;
+
+pub(crate) const NFT_LIMIT_F_INV: u32 = 1;
+pub(crate) const IPS_CONFIRMED: u32 = 1 << 3;

@@ -72,7 +72,7 @@ fn network_set(dice: &mut Dice, number: u8) -> PolicyObject {
         let family = dice.pick(&FAMILIES);
         cidr(dice, family)
     };
-    let spec = NetworkSetSpec { nets: dice.some(4, range) };
+    let spec = NetworkSetSpec { nets: dice.some(4, range), allowed_egress_domains: Vec::new() };
     let (labels, name) = (labels(dice), format!("set{number}"));
     if dice.roll(2) == 1 {
         object(PolicyObjectKind::GlobalNetworkSet, None, &name, &labels, &spec)

@@ -56,8 +56,18 @@ impl RuleMatcher<'_> {
             && !rule.not_protocol.is_some_and(is_protocol)
             && rule.icmp.is_none_or(|message| self.is_message(message))
             && !rule.not_icmp.is_some_and(|message| self.is_message(message))
-            && self.matches_end(&rule.source, client)
-            && self.matches_end(&rule.destination, server)
+            && self.matches_end(&rule.source, client, Vec::new())
+            && self.matches_end(&rule.destination, server, self.sets_by_name(rule))
+            && (!rule.has_domains() || self.cluster.has_looked_up(self.flow, &rule.destination.domains))
+    }
+
+    /// Returns the network sets that contain the server by one of their names. They can only make a rule allow it.
+    fn sets_by_name(&self, rule: &CalicoRule) -> Vec<Labelled> {
+        let is_excluded =
+            |set: &Labelled| rule.destination.not_selector.iter().any(|selector| set.matches(selector));
+        let mut sets = self.cluster.sets_by_name(self.flow);
+        sets.retain(|set| rule.action == RuleAction::Allow && !is_excluded(set));
+        sets
     }
 
     fn is_message(&self, message: IcmpMatch) -> bool {
@@ -67,9 +77,9 @@ impl RuleMatcher<'_> {
 
     /// Matches a rule's `source` or `destination` against one end of the flow. A named port counts only if the endpoint
     /// that defines it matches the selector itself. It is not enough that a network set containing the pod matches.
-    fn matches_end(&self, entity: &EntityRule, end: End) -> bool {
+    fn matches_end(&self, entity: &EntityRule, end: End, mut labelled: Vec<Labelled>) -> bool {
         let is_in = |net: &Cidr| net.contains(end.address);
-        let labelled = self.cluster.labelled_at(end.address);
+        labelled.extend(self.cluster.labelled_at(end.address));
         let is_selected =
             |labelled: &&Labelled| !self.requires_labels(entity) || self.is_selected(entity, labelled);
         let is_port_name = |name: &str| {

@@ -34,6 +34,7 @@ pub(super) fn decision(
             cluster.pod_at(other).is_some_and(|pod| cluster.is_subject(subject, pod))
         }
         ClusterPeer::Networks(networks) => networks.iter().any(|network| network.contains(other)),
+        ClusterPeer::Names(patterns) => cluster.has_looked_up(flow, patterns),
         // The reference models no Kubernetes nodes.
         ClusterPeer::Nodes(_) | ClusterPeer::Unknown => false,
     };
@@ -54,7 +55,10 @@ pub(super) fn decision(
     };
     rules.iter().find_map(|rule| {
         let ClusterRule { action, peers, protocols, .. } = rule;
-        if peers.contains(&ClusterPeer::Unknown) || protocols.contains(&ClusterProtocol::Unknown) {
+        if peers.contains(&ClusterPeer::Unknown)
+            || rule.has_names() && *action != RuleAction::Allow
+            || protocols.contains(&ClusterProtocol::Unknown)
+        {
             return (*action != RuleAction::Allow).then_some(RuleAction::Deny);
         }
         let matches =

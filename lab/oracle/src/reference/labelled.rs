@@ -11,7 +11,7 @@ use tartan_objects::object::PolicyObject;
 use tartan_selector::Labels;
 use tartan_selector::Selector;
 
-use super::{Cluster, NamedPort, Pod, protocol_number};
+use super::{Cluster, Flow, NamedPort, Pod, protocol_number};
 
 /// A pod, host endpoint or network set. Its labels include the ones that Calico adds.
 pub(super) struct Labelled {
@@ -150,6 +150,22 @@ impl Labels for Inherited<'_> {
 }
 
 impl Cluster {
+    /// Returns the network sets with a name by which the flow's client has looked up its server.
+    pub(super) fn sets_by_name(&self, flow: &Flow) -> Vec<Labelled> {
+        let labelled = |object: &PolicyObject| match object {
+            PolicyObject::NetworkSet(set) if self.has_looked_up(flow, &set.spec.allowed_egress_domains) => {
+                Some(Labelled::set(&set.metadata.labels).in_namespace(self, &set.metadata.namespace))
+            }
+            PolicyObject::GlobalNetworkSet(set)
+                if self.has_looked_up(flow, &set.spec.allowed_egress_domains) =>
+            {
+                Some(Labelled::set(&set.metadata.labels))
+            }
+            _ => None,
+        };
+        self.objects.iter().filter_map(labelled).collect()
+    }
+
     /// Returns everything that has this address: at most one pod, and any number of host endpoints and network sets.
     pub(super) fn labelled_at(&self, address: IpAddr) -> Vec<Labelled> {
         let has_it = |nets: &[Cidr]| nets.iter().any(|net| net.contains(address));

@@ -13,15 +13,17 @@ use crate::input::usage::Usage;
 
 /// Fails if an object uses a setting that the agent of some node does not support.
 pub(super) fn check(agent: &Agent, objects: &[Object]) -> Result<()> {
+    if objects.iter().any(|object| matches!(object, Object::Policy(policy) if policy.has_dns_names())) {
+        let older = lacking(&agent.ask::<Vec<NodeRow>>(&Request::Nodes)?, Feature::DnsNames);
+        if !older.is_empty() {
+            return Err(refusal(&older, "rules by DNS name"));
+        }
+    }
     if !objects.iter().any(|object| new_setting(object, &|_| true).is_some()) {
         return Ok(());
     }
     let nodes: Vec<NodeRow> = agent.ask(&Request::Nodes)?;
-    let older: Vec<String> = nodes
-        .iter()
-        .filter(|node| !Feature::ExtendedCalico.is_in(node.knows))
-        .map(|node| node.name.to_string())
-        .collect();
+    let older = lacking(&nodes, Feature::ExtendedCalico);
     if older.is_empty() {
         return Ok(());
     }
@@ -39,11 +41,19 @@ pub(super) fn check(agent: &Agent, objects: &[Object]) -> Result<()> {
     let Some(setting) = objects.iter().find_map(|object| new_setting(object, &is_shared)) else {
         return Ok(());
     };
+    Err(refusal(&older, setting))
+}
+
+fn lacking(nodes: &[NodeRow], feature: Feature) -> Vec<String> {
+    nodes.iter().filter(|node| !feature.is_in(node.knows)).map(|node| node.name.to_string()).collect()
+}
+
+fn refusal(older: &[String], setting: &str) -> anyhow::Error {
     let message = format!(
         "nothing was stored: the release on {} does not support {setting}; upgrade first",
         older.join(", ")
     );
-    Err(Usage(message).into())
+    Usage(message).into()
 }
 
 /// Returns the name of a setting in this object that earlier releases do not support.

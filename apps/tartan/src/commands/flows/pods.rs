@@ -64,6 +64,7 @@ impl CurrentPods<'_> {
             staged,
             stand_ins,
             connections,
+            names: preview.names(),
         });
         if staged {
             return self.agent.ask_if_known(&request, "cannot evaluate staged policies for observed traffic");

@@ -30,13 +30,16 @@ pub(crate) fn is_staged(kind: ObjectKind) -> bool {
 /// The API versions under which a Kubernetes cluster may serve Calico's kinds, the usual one first.
 const API_VERSIONS: [&str; 2] = ["projectcalico.org/v3", "crd.projectcalico.org/v1"];
 
-/// Returns the API version in which staged NetworkPolicies must be written.
-pub(super) fn staged_api_version(shared: &Shared) -> &'static str {
-    let kind = ObjectKind::Policy(PolicyObjectKind::StagedKubernetesNetworkPolicy);
+/// The API version of Calico's kinds that Tartan's stores and CRDs have.
+pub(crate) const CALICO_VERSION: &str = API_VERSIONS[0];
+
+/// Returns the API version in which one of Calico's kinds must be written.
+pub(super) fn api_version(shared: &Shared, kind: PolicyObjectKind) -> &'static str {
+    let kind = ObjectKind::Policy(kind);
     let Some(kubectl) = &shared.cluster else { return API_VERSIONS[0] };
     let served = API_VERSIONS.into_iter().find(|version| matches!(list(kubectl, kind, version), Ok(Some(_))));
     served.unwrap_or_else(|| {
-        say(format_args!("warning: the cluster has no staged kinds; run: tartan manifest --calico-crds | kubectl create -f -"));
+        say(format_args!("warning: the cluster lacks Calico's {}; run: tartan manifest --calico-crds | kubectl create -f -", kind.name()));
         API_VERSIONS[0]
     })
 }

@@ -12,8 +12,9 @@ use tartan_flows::Edge;
 use tartan_flows::filter::DNS_PORT;
 use tartan_flows::suggest::{Options, Policy, Suggester, full_name, workload_of};
 use tartan_model::{Names, ProtocolNumber};
-use tartan_objects::object::{self, Object};
+use tartan_objects::object::{self, Object, PolicyObjectKind};
 
+use super::promote::{CALICO_VERSION, api_version};
 use crate::args::SuggestArgs;
 use crate::client::target::Shared;
 use crate::commands::flows::{ClusterLog, CurrentPods};
@@ -41,9 +42,15 @@ pub(crate) fn run(shared: &Shared, args: &SuggestArgs) -> Result<ExitCode> {
     draft.choose_edges(&edges)?;
     let policies = draft.write(&edges)?;
     let reach = log.reach();
-    let staged = args.staged.then(|| super::promote::staged_api_version(shared));
+    let version = match args.staged {
+        true => api_version(shared, PolicyObjectKind::StagedKubernetesNetworkPolicy),
+        false if policies.iter().any(Policy::has_names) => {
+            api_version(shared, PolicyObjectKind::CalicoNetworkPolicy)
+        }
+        false => CALICO_VERSION,
+    };
     let yaml =
-        |policy: &Policy| staged.map_or_else(|| policy.to_yaml(), |version| policy.to_staged_yaml(version));
+        |policy: &Policy| if args.staged { policy.to_staged_yaml(version) } else { policy.to_yaml(version) };
     if shared.output == Output::Json {
         print(&json(&parse(policies.iter().map(yaml))?)?)?;
     } else {
@@ -225,7 +232,7 @@ impl<'a> Draft<'a> {
         }
         // An edge is needed twice if it was first denied and later allowed.
         let mut seen = BTreeSet::new();
-        policies.retain(|policy| seen.insert(policy.to_yaml()));
+        policies.retain(|policy| seen.insert(policy.to_yaml(CALICO_VERSION)));
         Ok(())
     }
 
@@ -242,7 +249,7 @@ fn is_denied(decision: Option<&Decision>) -> bool {
 
 /// Parses the text that the user gets, so that the checks apply to exactly that.
 pub(crate) fn objects_of(policies: &[Policy]) -> Result<Vec<Object>> {
-    parse(policies.iter().map(Policy::to_yaml))
+    parse(policies.iter().map(|policy| policy.to_yaml(CALICO_VERSION)))
 }
 
 fn parse(documents: impl Iterator<Item = String>) -> Result<Vec<Object>> {

@@ -3,11 +3,13 @@
 use anyhow::{Context, Result};
 use serde::Serialize;
 use tartan_api::explain::{Explain, Explanation, Party, Side, Verdict};
+use tartan_flows::filter::DNS_PORT;
 use tartan_flows::suggest::{Options, Policy, Suggester};
 use tartan_flows::{Edge, Preview};
 use tartan_model::ProtocolNumber;
 
 use crate::commands::flows::{ClusterLog, CurrentPods};
+use crate::commands::policy::promote::CALICO_VERSION;
 use crate::commands::policy::suggest::objects_of;
 
 #[derive(Serialize)]
@@ -28,9 +30,10 @@ impl EdgeExplanation {
             .first()
             .context("today's policies cannot be evaluated, because the pods no longer exist")?;
         let protocol = ProtocolNumber(key.protocol);
+        let name = edge.destination.name.clone().filter(|_| key.server.port() != DNS_PORT);
         let explanation = log.agent().explain(&Explain {
             source: Party::Address(key.client),
-            destination: Party::Address(key.server.ip()),
+            destination: name.map_or(Party::Address(key.server.ip()), Party::Name),
             port: if protocol.has_ports() { key.server.port() } else { 0 },
             protocol,
             family: None,
@@ -41,8 +44,9 @@ impl EdgeExplanation {
         let mut suggester = Suggester::new(&pods.cluster, Options::default());
         let side = explanation.direction.filter(|_| explanation.verdict == Verdict::Deny);
         let policies = side.map(|side| allowing(&pods, &mut suggester, edge, side)).transpose()?.flatten();
-        let policy =
-            policies.map(|policies| policies.iter().map(Policy::to_yaml).collect::<Vec<_>>().join("---\n"));
+        let policy = policies.map(|policies| {
+            policies.iter().map(|it| it.to_yaml(CALICO_VERSION)).collect::<Vec<_>>().join("---\n")
+        });
         Ok(EdgeExplanation { explanation, policy, warnings: suggester.warnings().into_iter().collect() })
     }
 }

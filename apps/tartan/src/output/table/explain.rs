@@ -1,5 +1,7 @@
 //! The answer of `tartan explain`.
 
+use std::net::IpAddr;
+
 use tartan_api::explain::{Explain, Explanation, Layer, Party, RuleName, Verdict};
 use tartan_api::verb::{BgpRouteRow, RouteRow};
 
@@ -23,6 +25,7 @@ pub(crate) fn explanation(asked: &Explain, told: &Explanation, unused: Option<&B
     let request = asked.http.as_ref().map_or(String::new(), |request| format!(", {request}"));
     let end = |party: &Party, address| match party {
         Party::Address(typed) if *typed == address => party.to_string(),
+        Party::Name(name) if IpAddr::is_unspecified(&address) => name.to_string(),
         _ => format!("{party} ({address})"),
     };
     let (client, server) = (end(&asked.source, told.from), end(&asked.destination, told.to));

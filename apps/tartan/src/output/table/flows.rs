@@ -1,8 +1,9 @@
 //! The tables of `tartan flows`.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use tartan_api::flows::{Outcome, PartyKind};
+use tartan_api::flows::{Outcome, Party, PartyKind};
 use tartan_flows::rows::{DecisionRow, EdgeRow, EndRow, FlowRow, RowVerdict};
 use tartan_flows::suggest::full_name;
 
@@ -74,6 +75,7 @@ pub(crate) fn flows(rows: &[FlowRow], has_new_columns: bool) -> String {
         let count = if has_new_columns { FLOW_COLUMNS.len() } else { STABLE_COLUMNS[0] };
         return piped(&FLOW_COLUMNS, count, rows.iter().map(flow_cells));
     };
+    let name = |end: &EndRow| end.name.as_ref().map_or_else(|| name(end), ToString::to_string);
     let widest = |of: fn(&FlowRow) -> &EndRow| rows.iter().map(|row| name(of(row)).len()).max().unwrap_or(0);
     let names_width = widest(|row| &row.source) + widest(|row| &row.destination.end);
     let name = |end: &EndRow| match (&end.namespace, &end.workload) {
@@ -105,7 +107,7 @@ pub(crate) fn flows(rows: &[FlowRow], has_new_columns: bool) -> String {
 pub(crate) fn edges(rows: &[EdgeRow], has_new_columns: bool) -> String {
     let Some(terminal) = Terminal::get() else {
         let count = if has_new_columns { EDGE_COLUMNS.len() } else { STABLE_COLUMNS[1] };
-        return piped(&EDGE_COLUMNS, count, rows.iter().map(edge_cells));
+        return piped(&EDGE_COLUMNS, count, without_names(rows).iter().map(edge_cells));
     };
     let cells = |row: &EdgeRow| {
         let mut cells = edge_cells(row);
@@ -122,6 +124,30 @@ pub(crate) fn edges(rows: &[EdgeRow], has_new_columns: bool) -> String {
     let header =
         ["SOURCE", "DESTINATION", "PORT", "VERDICT", "COUNT", "FAILED", "SENT", "RECEIVED", "REMARK"];
     on_terminal(&header, if terminal.width >= WIDE_TERMINAL { 8 } else { 6 }, rows.iter().map(cells))
+}
+
+/// Joins the rows of all servers outside. A pipe has one such row for each client, port and verdict.
+fn without_names(rows: &[EdgeRow]) -> Vec<EdgeRow> {
+    let (mut joined, mut positions) = (Vec::<EdgeRow>::new(), BTreeMap::new());
+    for row in rows {
+        let destination = Party { name: None, aliases: Vec::new(), ..row.destination.clone() };
+        let key = (&row.source, destination.clone(), &row.protocol, row.port, row.decision.verdict.word());
+        let position = *positions.entry(key).or_insert(joined.len());
+        let Some(all) = joined.get_mut(position) else {
+            joined.push(EdgeRow { destination, ..row.clone() });
+            continue;
+        };
+        all.connections += row.connections;
+        all.bytes_sent += row.bytes_sent;
+        all.bytes_received += row.bytes_received;
+        all.refused += row.refused;
+        all.unanswered += row.unanswered;
+        all.first = all.first.clone().min(row.first.clone());
+        if row.last > all.last {
+            (all.last, all.decision) = (row.last.clone(), row.decision.clone());
+        }
+    }
+    joined
 }
 
 /// Returns the observed traffic that a change would deny.
@@ -225,6 +251,11 @@ pub(crate) fn flow_header() -> String {
 /// Returns a connection's line for `--follow`.
 pub(crate) fn flow_line(row: &FlowRow) -> String {
     let mut cells = flow_cells(row);
+    if let Some((cell, name)) =
+        cells.get_mut(3).zip(row.destination.end.name.as_ref()).filter(|_| Terminal::get().is_some())
+    {
+        *cell = name.to_string();
+    }
     if Terminal::get().is_some()
         && let Some((verdict, failure)) = cells.get_mut(5).zip(row.outcome.filter(|it| it.is_failure()))
     {

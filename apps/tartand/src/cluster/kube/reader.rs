@@ -45,6 +45,7 @@ const BLOCKS: &str = "AddressBlocks";
 const FLANNEL: &str = "Nodes of flannel";
 const UNMIGRATED_PODS: &str = "Pods of nodes that have not migrated";
 const CALICO_BLOCKS: &str = "BlockAffinities";
+const DNS_SERVICE: &str = "the DNS Service";
 const SERVICE_RANGES: &str = "ServiceCIDRs";
 const API_SERVERS: &str = "endpoints of the API server";
 const SERVICES: &str = "Services";
@@ -157,6 +158,7 @@ impl SharedReader {
         add(OWN_ENDPOINTS, self.follow(OWN_ENDPOINTS, own_endpoints, Reader::take_own_endpoints));
         add(BLOCKS, self.follow(BLOCKS, resources::address_blocks(), Reader::take_block));
         add(API_SERVERS, self.follow(API_SERVERS, resources::api_servers(), Reader::take_api_servers));
+        add(DNS_SERVICE, self.follow(DNS_SERVICE, resources::dns_service(), Reader::take_dns_service));
         add(FLANNEL, self.follow(FLANNEL, resources::nodes_without_agent(), Reader::take_flannel));
         add(
             SERVICE_RANGES,
@@ -587,6 +589,12 @@ impl Reader {
         let text = |pointer: &str| affinity.as_ref()?.pointer(pointer)?.as_str();
         let block = || Some((text("/spec/cidr")?.parse().ok()?, text("/spec/node")?.parse().ok()?));
         self.update([Update::CalicoBlock(name.into(), block())]);
+    }
+
+    fn take_dns_service(&mut self, _: &str, object: Option<Value>) {
+        let spec = object
+            .and_then(|object| tartan_objects::service::ServiceSpec::deserialize(object.get("spec")?).ok());
+        self.update([Update::ClusterResolvers(spec.map(|spec| spec.addresses).unwrap_or_default())]);
     }
 
     fn take_service_ranges(&mut self, name: &str, object: Option<Value>) {

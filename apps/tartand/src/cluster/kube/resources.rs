@@ -68,6 +68,10 @@ pub(super) fn services() -> Resource {
     Resource::builtin(CORE, "services")
 }
 
+pub(super) fn dns_service() -> Resource {
+    services().in_namespace("kube-system").with_field("metadata.name", "kube-dns").optional()
+}
+
 /// EndpointSlices, or Endpoints on API servers that are too old for them.
 pub(super) fn service_endpoints() -> Resource {
     Resource::builtin("/apis/discovery.k8s.io/v1", "endpointslices").or_in(CORE, "endpoints")

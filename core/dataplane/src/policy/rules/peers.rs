@@ -9,12 +9,13 @@ use tartan_model::Family;
 pub use super::shared::is_by_packet;
 use super::shared::{address_set, look_up, rate_limited_log, verdict_of};
 use super::strays;
+use crate::lookups::learned;
 use crate::nftables::CtDirection::{Original, Reply};
 use crate::nftables::KeyType::{self, Port, Protocol};
 use crate::nftables::{Chain, CtState, Data, Field, RETURN, Rule, Set, Statement, goto, jump};
 use crate::policy::{
-    AddressSetId, Direction, Identity, IdentityId, PeerSet, PeerSetId, PeerTier, PortClass, Stage,
-    StageVerdict,
+    AddressSetId, Direction, Identity, IdentityId, PeerLookup, PeerSet, PeerSetId, PeerTier, PortClass,
+    Stage, StageVerdict,
 };
 use crate::reserved::mark::TIER_ALLOWED;
 
@@ -251,9 +252,16 @@ fn tier_rules(
     actions: impl Fn(Option<StageVerdict>) -> Vec<Statement>,
 ) -> Vec<Rule> {
     let mut rules = Vec::new();
-    for (id, verdict) in &tier.steps {
-        let sets = Family::ALL.into_iter().zip(address_sets(*id));
-        rules.extend(sets.map(|(family, set)| if_peer_in(row, &set, family, actions(*verdict))));
+    for (set, verdict) in &tier.steps {
+        match *set {
+            PeerLookup::Addresses(id) => {
+                let sets = Family::ALL.into_iter().zip(address_sets(id));
+                rules.extend(sets.map(|(family, set)| if_peer_in(row, &set, family, actions(*verdict))));
+            }
+            PeerLookup::Names { names } => {
+                rules.extend(learned::conditions(names).map(|rule| [rule, actions(*verdict)].concat()));
+            }
+        }
     }
     rules.push(actions(tier.end));
     rules

@@ -15,10 +15,11 @@ use crate::{World, addresses, segment};
 /// A stage may translate the trace's flow, and returns what it has found.
 pub(super) type Stage = fn(&World, &dyn RoutingState, &mut Trace) -> Option<Finding>;
 
-pub(super) const STAGES: [Stage; 11] = [
+pub(super) const STAGES: [Stage; 12] = [
     translate_destination,
     group_address,
     isolate,
+    super::names::look_up,
     egress_policy,
     translate_source,
     find_path,
@@ -53,9 +54,7 @@ fn isolate(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Option<Fin
 
 fn egress_policy(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Option<Finding> {
     // The evaluation of a request covers both ends.
-    request_policy(world, trace)
-        .or_else(|| policy_at(world, &trace.flow, Direction::Egress))
-        .map(Finding::Policy)
+    request_policy(world, trace).or_else(|| policy_at(world, trace, Direction::Egress)).map(Finding::Policy)
 }
 
 fn translate_source(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Option<Finding> {
@@ -74,7 +73,7 @@ fn find_path(world: &World, routing: &dyn RoutingState, trace: &mut Trace) -> Op
 
 fn ingress_policy(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Option<Finding> {
     let is_due = !trace.is_denied() && request_policy(world, trace).is_none();
-    is_due.then(|| policy_at(world, &trace.flow, Direction::Ingress))?.map(Finding::Policy)
+    is_due.then(|| policy_at(world, trace, Direction::Ingress))?.map(Finding::Policy)
 }
 
 fn forwarding_policy(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Option<Finding> {
@@ -105,15 +104,16 @@ fn flow_cache(world: &World, routing: &dyn RoutingState, trace: &mut Trace) -> O
     };
     let is_cached = [Protocol::Tcp, Protocol::Udp].map(Protocol::number).contains(&trace.flow.protocol)
         && from != to
+        && trace.flow.port != tartan_dataplane::name_server::PORT
         && has_path
         && local.peek().is_some()
         && local.all(|address| fast_path::pod_link(world, address).is_some_and(|link| routing.caches(link)));
     is_cached.then_some(Finding::Cached)
 }
 
-fn policy_at(world: &World, flow: &Flow, side: Direction) -> Option<Explanation> {
+fn policy_at(world: &World, Trace { flow, names, .. }: &Trace, side: Direction) -> Option<Explanation> {
     let is_evaluated = world.evaluated_directions(flow).0.contains(&side);
-    is_evaluated.then(|| world.policy.rulebook().explain_side(&world.flow_at(side, flow), side))
+    is_evaluated.then(|| world.policy.rulebook().explain_side(&world.flow_at(side, flow), side, names))
 }
 
 /// Evaluates the query's HTTP request from a client without a certificate. Returns `None` if there is no request, or no

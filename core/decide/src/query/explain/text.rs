@@ -19,6 +19,7 @@ pub(super) fn explanation(world: &World, trace: &Trace) -> Explanation {
     let (flow, policies) = (&trace.flow, trace.policies());
     let (mut before, mut after, mut hint) = (String::new(), Vec::new(), None);
     let (mut is_forwarder_denying, mut is_cached, mut masqueraded) = (false, false, None);
+    let mut lookup = None;
     for finding in &trace.findings {
         match finding {
             Finding::Service { name, backends, port } => {
@@ -37,6 +38,11 @@ pub(super) fn explanation(world: &World, trace: &Trace) -> Explanation {
             Finding::NotForwarded(node, _) => {
                 is_forwarder_denying = true;
                 after.push(format!("node {} does not forward it", world.peers.name_of(node)));
+            }
+            Finding::Lookup(state, text) => {
+                lookup = Some(*state);
+                // A rule about addresses may have allowed the connection.
+                after.extend((trace.name.is_some() || trace.is_denied()).then(|| text.clone()));
             }
             Finding::Masqueraded(seen) => masqueraded = Some(seen),
             Finding::Hint(text) => hint = hint.or(Some(text)),
@@ -63,7 +69,8 @@ pub(super) fn explanation(world: &World, trace: &Trace) -> Explanation {
     let calls = if is_forwarder_denying { Vec::new() } else { policies.allowed_requests.clone() };
     let layer = |step| if is_forwarder_denying { Layer::Kernel } else { enforcing_layer(world, flow, step) };
     let with_mismatch = |step: &compiler::Step| {
-        let mismatch = || world.policy.engine().mismatch(&world.flow_at(step.direction, flow), step);
+        let mismatch =
+            || world.policy.engine().mismatch(&world.flow_at(step.direction, flow), step, &trace.names);
         // The rules of a forwarding node are not those of either end.
         let mismatch = (step.action.is_none() && !is_forwarder_denying).then(mismatch).flatten();
         Step { mismatch: mismatch.map(|mismatch| mismatch.to_string()), ..report_step(world, step) }
@@ -72,7 +79,9 @@ pub(super) fn explanation(world: &World, trace: &Trace) -> Explanation {
     let decisive = policies.decisive.as_ref();
     Explanation {
         from: trace.from,
-        to: flow.server,
+        to: trace.shown_server.unwrap_or(flow.server),
+        name: trace.name.clone(),
+        lookup,
         verdict: if trace.is_denied() { Verdict::Deny } else { Verdict::Allow },
         direction: decisive.map(|step| step.direction),
         rule: decisive.map(|step| rule_name(world, &step.policy, step.rule)),

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use tartan_api::explain::Explain;
-use tartan_model::{Direction, HostPort, NodeId, Verdict};
+use tartan_api::explain::{Explain, LookupState};
+use tartan_model::{Direction, DomainName, HostPort, NodeId, Verdict};
 use tartan_policy::explain::{Explanation, Flow};
 
 use super::path::PathReport;
@@ -27,6 +27,8 @@ pub(super) enum Finding {
     HostPort(HostPort),
     /// The ends are in networks that are isolated from each other. No later stage runs.
     Isolated(String),
+    /// How the client has looked up the server, also in words.
+    Lookup(LookupState, String),
     /// The result of the client's egress policies, or of the server's ingress policies.
     Policy(Explanation),
     /// The client's node masquerades the connection with this address.
@@ -51,6 +53,11 @@ pub(super) struct Trace {
     pub(super) flow: Flow,
     /// The connection as it was before its destination was translated.
     pub(super) pre_dnat: Option<Flow>,
+    /// The names by which rules match the server.
+    pub(super) names: Vec<DomainName>,
+    /// The server's name and address in the answer. The address is set only if the flow has an assumed one.
+    pub(super) name: Option<DomainName>,
+    pub(super) shown_server: Option<IpAddr>,
     pub(super) findings: Vec<Finding>,
 }
 
@@ -61,6 +68,9 @@ impl Trace {
             from,
             flow: Flow::from_query(query, from, to),
             pre_dnat: None,
+            names: Vec::new(),
+            name: None,
+            shown_server: None,
             findings: Vec::new(),
         }
     }

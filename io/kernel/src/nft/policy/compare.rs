@@ -80,6 +80,7 @@ fn registers(name: &str) -> &'static [u16] {
         "cmp" => &[NFTA_CMP_SREG],
         "immediate" => &[NFTA_IMMEDIATE_DREG],
         "fib" => &[NFTA_FIB_DREG],
+        "dynset" => &[NFTA_DYNSET_SREG_KEY],
         "rt" => &[NFTA_RT_DREG],
         _ => &[],
     }

@@ -4,13 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use tartan_dataplane::lookups::learned::{self, EXPIRED, LEARNED};
 use tartan_dataplane::nftables::{ByFamily, Chain, Set, TableFamily, Verdict};
 use tartan_dataplane::policy::rules::hosts::{self, EvaluationPoint};
 use tartan_dataplane::policy::rules::peers::{self, PortMap};
 use tartan_dataplane::policy::rules::{self, strays};
 use tartan_dataplane::policy::{
-    AddressSet, AddressSetId, Direction, Epoch, HostBinding, Identity, IdentityId, LocalPodAddress, PeerSet,
-    PeerSetId, PeerTier, PolicyRow, Stage, StageVerdict,
+    AddressSet, AddressSetId, Direction, Epoch, HostBinding, Identity, IdentityId, LocalPodAddress,
+    PeerLookup, PeerSet, PeerSetId, PeerTier, PolicyRow, Stage, StageVerdict,
 };
 use tartan_model::{Cidr, Family, IfName};
 
@@ -148,6 +149,10 @@ impl Reader<'_> {
     }
 
     fn static_objects(&mut self) -> Result<(), KernelError> {
+        for set in learned::sets() {
+            let found = self.sets.remove(&*set.name);
+            self.found.is_damaged |= !found.is_some_and(|body| compare::set_matches(set, &body));
+        }
         let epoch = match self.elements(&rules::EPOCH_SET)?.as_deref() {
             Some([element]) => read_epoch(element),
             _ => None,
@@ -421,11 +426,24 @@ fn read_tier(rules: &[Vec<u8>], direction: Direction, is_last: bool) -> Option<P
     };
     let (end, steps) = rules.split_last()?;
     // Each address set has one rule per IP family, so read only the first of each pair.
-    let steps = steps.iter().step_by(Family::ALL.len()).map(|rule| {
-        let set = wire::text(wire::find(data_of(rule, "lookup")?, NFTA_LOOKUP_SET)?)?;
-        Some((addresses_of(set)?, verdict_for(rule)?))
-    });
-    Some(PeerTier { steps: steps.collect::<Option<_>>()?, end: verdict_for(end)? })
+    let mut found = Vec::new();
+    for rule in steps.iter().step_by(Family::ALL.len()) {
+        let set = match wire::text(wire::find(data_of(rule, "lookup")?, NFTA_LOOKUP_SET)?)? {
+            // A set of names has a second pair of rules.
+            set if set == EXPIRED[Family::Ipv4].name => continue,
+            set if set == LEARNED[Family::Ipv4].name => PeerLookup::Names { names: name_set_of(rule)? },
+            set => PeerLookup::Addresses(addresses_of(set)?),
+        };
+        found.push((set, verdict_for(rule)?));
+    }
+    Some(PeerTier { steps: found, end: verdict_for(end)? })
+}
+
+/// Returns the ID of the set of names in a rule, which consists of the rule's first two constants.
+fn name_set_of(rule: &[u8]) -> Option<u64> {
+    let constant = |data| wire::find(wire::find(data, NFTA_BITWISE_XOR)?, NFTA_DATA_VALUE);
+    let halves: Vec<&[u8]> = all_data_of(rule, "bitwise").take(2).filter_map(constant).collect();
+    halves.concat().try_into().ok().map(u64::from_ne_bytes)
 }
 
 /// Returns a rule's comment: empty if it has none, or `None` if its user data is not a valid comment.
@@ -450,9 +468,12 @@ fn verdict_of(rule: &[u8]) -> Option<Verdict> {
 
 /// Returns the attributes of the rule's first expression of the given type.
 fn data_of<'a>(rule: &'a [u8], name: &str) -> Option<&'a [u8]> {
-    let expressions =
-        wire::attributes(wire::find(rule, NFTA_RULE_EXPRESSIONS)?).map(|(_, expression)| expression);
-    let mut named =
-        expressions.filter(|one| wire::find(one, NFTA_EXPR_NAME).and_then(wire::text) == Some(name));
-    named.next().and_then(|expression| wire::find(expression, NFTA_EXPR_DATA))
+    all_data_of(rule, name).next()
+}
+
+fn all_data_of<'a>(rule: &'a [u8], name: &str) -> impl Iterator<Item = &'a [u8]> {
+    let expressions = wire::attributes(wire::find(rule, NFTA_RULE_EXPRESSIONS).unwrap_or_default());
+    let named = expressions
+        .filter(move |(_, one)| wire::find(one, NFTA_EXPR_NAME).and_then(wire::text) == Some(name));
+    named.filter_map(|(_, expression)| wire::find(expression, NFTA_EXPR_DATA))
 }

@@ -169,6 +169,8 @@ pub(super) struct NewTable<'a> {
     rows: BTreeMap<PolicyKey, PolicyRow>,
     /// The index of the change that each written row comes from.
     origins: BTreeMap<PolicyKey, usize>,
+    /// The addresses that pods have looked up.
+    learned: Vec<RawElement>,
 }
 
 impl<'a> NewTable<'a> {
@@ -177,6 +179,7 @@ impl<'a> NewTable<'a> {
         table: &'a PolicyTable,
         changes: &[RowChange<'_>],
         found: Vec<PolicyRow>,
+        learned: Vec<RawElement>,
     ) -> NewTable<'a> {
         let mut rows: BTreeMap<PolicyKey, PolicyRow> =
             found.into_iter().map(|row| (row.key(), row)).collect();
@@ -190,7 +193,7 @@ impl<'a> NewTable<'a> {
             }
         }
         fill_missing_rows(&mut rows);
-        NewTable { table, rows, origins }
+        NewTable { table, rows, origins, learned }
     }
 
     /// Appends the messages that create the table `id` with everything but its base chains.
@@ -203,6 +206,7 @@ impl<'a> NewTable<'a> {
                 row => writer.put(origin, row, None),
             }
         }
+        writer.elements(Origin::ExistingRow, true, self.learned.iter().cloned());
         writer.txn
     }
 }

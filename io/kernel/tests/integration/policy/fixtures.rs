@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use tartan_dataplane::policy::{
     AddressBinding, AddressSet, AddressSetId, Direction, Epoch, FailsafeRule, HostBinding, Identity,
-    IdentityId, LocalPodAddress, PeerSet, PeerSetEntry, PeerSetId, PeerTier, PolicyRow, PolicyTable,
-    PortClass, RemotePorts, RemoteRow, Stage, StageVerdict,
+    IdentityId, LocalPodAddress, PeerLookup, PeerSet, PeerSetEntry, PeerSetId, PeerTier, PolicyRow,
+    PolicyTable, PortClass, RemotePorts, RemoteRow, Stage, StageVerdict,
 };
 use tartan_dataplane::{Row, Step};
 use tartan_kernel::netns;
@@ -57,7 +57,7 @@ pub(crate) fn uniform_peers(id: u64, direction: Direction, otherwise: StageVerdi
 
 /// Returns a peer set that allows only the addresses in the given address set.
 pub(crate) fn peer_set_allowing(id: u64, direction: Direction, set: u64) -> Row {
-    let steps = vec![(AddressSetId(set), Some(StageVerdict::Allow))];
+    let steps = vec![(PeerLookup::Addresses(AddressSetId(set)), Some(StageVerdict::Allow))];
     let tiers = vec![PeerTier { steps, end: Some(StageVerdict::Deny) }];
     Row::Policy(PolicyRow::PeerSet(PeerSet { tiers, ..uniform_peers(id, direction, StageVerdict::Deny) }))
 }

@@ -1,7 +1,7 @@
 //! Tests that the policy table allows and denies real traffic between pods.
 
 use tartan_dataplane::policy::Direction::{Egress, Ingress};
-use tartan_dataplane::policy::{AddressSetId, PeerSet, PeerTier, PolicyRow, StageVerdict};
+use tartan_dataplane::policy::{AddressSetId, PeerLookup, PeerSet, PeerTier, PolicyRow, StageVerdict};
 use tartan_dataplane::{Row, Step};
 
 use super::fixtures::{
@@ -223,9 +223,10 @@ fn tiers_are_not_limited_by_chain_depth() {
     let (allow, deny) = (Some(StageVerdict::Allow), Some(StageVerdict::Deny));
     let set = |id, [v4, v6]: [&str; 2]| addresses(id, &[(v4, v4), (v6, v6)]);
     let peer_set = |last| {
-        let steps = vec![(AddressSetId(1), None), (AddressSetId(2), allow)];
+        let [first, second] = [1, 2].map(|id| PeerLookup::Addresses(AddressSetId(id)));
+        let steps = vec![(first, None), (second, allow)];
         let mut tiers = vec![PeerTier { steps, end: deny }; 40];
-        tiers.push(PeerTier { steps: vec![(AddressSetId(1), last)], end: deny });
+        tiers.push(PeerTier { steps: vec![(first, last)], end: deny });
         Row::Policy(PolicyRow::PeerSet(PeerSet { tiers, ..uniform_peers(3, Ingress, StageVerdict::Deny) }))
     };
     let mut rows =

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use tartan_dataplane::policy::Direction::{Egress, Ingress};
 use tartan_dataplane::policy::{
-    AddressSetId, Direction, Epoch, Identity, IdentityId, PeerSet, PeerSetEntry, PeerSetId, PeerTier,
-    PolicyKey, PolicyRow, PolicyTable, PortClass, RemoteRow, Stage, StageVerdict,
+    AddressSetId, Direction, Epoch, Identity, IdentityId, PeerLookup, PeerSet, PeerSetEntry, PeerSetId,
+    PeerTier, PolicyKey, PolicyRow, PolicyTable, PortClass, RemoteRow, Stage, StageVerdict,
 };
 use tartan_dataplane::{KernelState, Key, Row, Step, StepError, diff};
 use tartan_kernel::Kernel;
@@ -97,7 +97,7 @@ fn all() -> Vec<Row> {
 /// Returns rows that use the features of Calico policies: tiers, ICMP types, client ports, logging and host endpoints.
 fn with_hosts() -> Vec<Row> {
     let (allow, deny, undecided) = (StageVerdict::Allow, StageVerdict::Deny, StageVerdict::Undecided);
-    let step = |set, judgement| (AddressSetId(set), judgement);
+    let step = |set, judgement| (PeerLookup::Addresses(AddressSetId(set)), judgement);
     let tiers = vec![
         PeerTier { steps: vec![step(1, None), step(2, Some(deny))], end: None },
         PeerTier { steps: Vec::new(), end: None },

@@ -1,0 +1,237 @@
+//! Learns the addresses that pods look up, for rules by DNS name and for the flow log.
+//! docs/decisions/0042-dns-answers-are-held-in-a-queue.md explains the design.
+
+mod capture;
+mod learner;
+mod saved;
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tartan_dataplane::Row;
+use tartan_dataplane::lookups::MAX_PACKETS_PER_SECOND;
+use tartan_decide::{LookupHandle, Scope, Update, World, query};
+use tartan_kernel::{Kernel, Messenger};
+use tartan_lookups::{LookupTable, MAX_PER_CLIENT};
+use tartan_model::Code;
+use tartan_reconcile::OutOfSync;
+use tracing::warn;
+
+use crate::kernel::{KernelSync, Needs, NodeKernel};
+use crate::monitor::{Conditions, Context, Monitored, Samples};
+use crate::state::NodeState;
+use capture::Capture;
+use learner::{Learner, now_ms};
+use saved::SavedLookups;
+
+/// Delay before a failed start is retried.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a missed or untrusted answer is reported.
+const WARNING_TIME_MS: u64 = 600_000;
+/// The reasons for which an answer or an address can be missed, as the metric labels them.
+const MISS_REASONS: [&str; 4] = ["rate", "buffer", "evicted", "refused"];
+
+#[derive(Default)]
+pub(crate) struct Lookups {
+    /// `None` in a simulated agent, and if the learner could not start.
+    learner: Option<(Arc<Learner>, SavedLookups)>,
+    capture: Option<Capture>,
+    /// Why answers cannot be read or held.
+    failure: Option<String>,
+    retry_at: Option<Instant>,
+    has_rules: bool,
+    /// The policy table that has all learned addresses.
+    policy_table: u64,
+    /// The version of the lookups that the flow log has seen.
+    version: u64,
+    /// The counts for [`MISS_REASONS`], and the time at which each last grew.
+    missed: [(u64, Option<u64>); 4],
+}
+
+impl Lookups {
+    /// Takes over the previous agent's lookups. Call this before any pod is added, so that none inherits those of another.
+    pub(crate) fn start(kernel: &mut Kernel, state: &mut NodeState, file: PathBuf) -> Lookups {
+        let saved = SavedLookups(file);
+        let mut restore = || {
+            let messenger = Messenger::open()?;
+            // `settle` removes the elements that cannot be read now.
+            let elements = kernel.learned_addresses().unwrap_or_default();
+            let clients = query::lookup_clients(state.world());
+            let table = LookupTable::restore(clients, saved.load(), elements, now_ms(), &mut |message| {
+                messenger.send(message);
+            });
+            anyhow::Ok(Arc::new(Learner::new(table, messenger)))
+        };
+        match restore() {
+            Ok(learner) => {
+                state.apply(Update::Lookups(LookupHandle(Some(learner.clone()))));
+                Lookups { learner: Some((learner, saved)), ..Lookups::default() }
+            }
+            Err(error) => {
+                warn!("pods' DNS lookups are not read: {error:#}");
+                // Nothing would expire the previous agent's addresses.
+                kernel.clear_learned_addresses();
+                Lookups { failure: Some(format!("{error:#}")), ..Lookups::default() }
+            }
+        }
+    }
+
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        self.retry_at
+    }
+
+    /// Follows changes of pods and rules. Call this before the kernel changes, so that a new rule finds its addresses.
+    pub(crate) fn prepare(&mut self, dirty: &BTreeSet<Scope>, world: &World, now: Instant) {
+        let is_relevant = |scope: &Scope| {
+            matches!(scope, Scope::Node | Scope::Network(_) | Scope::Endpoint(_) | Scope::PeerSet(_))
+        };
+        let is_retry = self.retry_at.take_if(|at| now >= *at).is_some();
+        if !is_retry && !dirty.iter().any(is_relevant) {
+            return;
+        }
+        let mut clients = query::lookup_clients(world);
+        self.has_rules = clients.values().any(|client| !client.sets.is_empty());
+        let Some((learner, saved)) = self.learner.clone() else { return };
+        if world.local.in_sync() && self.retry_at.is_none() {
+            let failure = self.capture(&learner, saved, world).err().map(|error| format!("{error:#}"));
+            if let Some(failure) = failure.as_ref().filter(|_| failure != self.failure) {
+                warn!("pods' DNS answers are not read: {failure}");
+            }
+            self.retry_at = failure.is_some().then(|| now + RETRY_INTERVAL);
+            self.failure = failure;
+        }
+        // Without the queue, a first connection would pass or fail by chance.
+        if self.failure.is_some() {
+            clients.values_mut().for_each(|client| client.sets.clear());
+        }
+        let mut state = learner.lock_current();
+        state.failure = self.failure_of_rules();
+        // The policy table may not exist yet. `settle` then sends the addresses again.
+        let refused = state.refused;
+        state.change(|table, now, send| table.configure(clients, now, send));
+        state.refused = refused;
+    }
+
+    fn capture(&mut self, learner: &Arc<Learner>, saved: SavedLookups, world: &World) -> anyhow::Result<()> {
+        if !self.has_rules && query::logged_ranges(world).is_err() {
+            self.capture = None;
+            return Ok(());
+        }
+        let capture = self.capture.take().map_or_else(|| Capture::start(learner, saved), Ok)?;
+        let capture = self.capture.insert(capture);
+        if self.has_rules {
+            return capture.hold(learner);
+        }
+        capture.stop_holding();
+        Ok(())
+    }
+
+    /// Repairs the addresses of a policy table that was just created or replaced. Call this after the kernel has changed.
+    pub(crate) fn settle<K: NodeKernel>(&mut self, sync: &mut KernelSync<K>) {
+        let Some((learner, _)) = &self.learner else { return };
+        let has_former_rules = learner.lock().table.has_former_rules();
+        let is_policy = |(_, missing): &(_, OutOfSync)| matches!(missing.row, Row::Policy(_));
+        let keeps_former_rules = has_former_rules && sync.view().all_out_of_sync().iter().any(is_policy);
+        learner.lock().table.keeps_former_rules = keeps_former_rules;
+        if let Some(kernel) =
+            sync.kernel().real().filter(|kernel| kernel.policy_table_version() != self.policy_table)
+            && let Ok(found) = kernel.learned_addresses()
+        {
+            self.policy_table = kernel.policy_table_version();
+            learner.lock().change(|table, _, send| table.repair(&found, send));
+        }
+    }
+
+    /// Returns true if an address has got another name since the last call.
+    pub(crate) fn take_changed(&mut self) -> bool {
+        let Some((learner, _)) = self.learner.as_ref().filter(|_| self.capture.is_some()) else {
+            return false;
+        };
+        let version = learner.lock_current().table.counters().version;
+        std::mem::replace(&mut self.version, version) != version
+    }
+
+    /// Reads the counters of missed answers, if a query needs them.
+    pub(crate) fn refresh(&mut self, needs: Needs) {
+        let Some(((learner, _), capture)) = self.learner.as_ref().zip(self.capture.as_mut()) else { return };
+        if !needs.kernel && !needs.denials {
+            return;
+        }
+        let (skipped, state) = (capture.skipped(), learner.lock());
+        let (counters, lost_copies) =
+            (state.table.counters(), state.copies.as_ref().map_or(0, |it| it.lost()));
+        let counts =
+            [skipped + counters.over_budget, state.not_held + lost_copies, counters.evicted, state.refused];
+        for (known, count) in self.missed.iter_mut().zip(counts).filter(|((known, _), count)| count > known) {
+            *known = (count, Some(now_ms()));
+        }
+    }
+
+    fn failure_of_rules(&self) -> Option<String> {
+        let failure = self.failure.as_ref().filter(|_| self.has_rules)?;
+        Some(format!(
+            "rules by DNS name deny new addresses, because the agent cannot hold DNS answers: {failure}"
+        ))
+    }
+}
+
+impl Monitored for Lookups {
+    fn conditions(&self, Context { world, .. }: &Context<'_>, out: &mut Conditions) {
+        out.add_each(Code::DnsAnswersNotHeld, self.failure_of_rules());
+        if let Some(failure) =
+            self.failure.as_ref().filter(|_| !self.has_rules && query::logged_ranges(world).is_ok())
+        {
+            out.add(Code::DnsAnswersMissed, format!("the flow log shows no DNS names: {failure}"));
+        }
+        let Some((learner, _)) = self.learner.as_ref().filter(|_| self.has_rules) else { return };
+        let is_recent = |time: u64| now_ms() < time + WARNING_TIME_MS;
+        let causes = [
+            format!(
+                "a pod has made more than {MAX_PACKETS_PER_SECOND} lookups a second, or received too large answers"
+            ),
+            "DNS answers arrived faster than the agent could read them".into(),
+            format!(
+                "a pod has looked up more than {MAX_PER_CLIENT} addresses, or all pods too many, so the oldest were dropped"
+            ),
+            "the kernel did not take an address".into(),
+        ];
+        for (cause, _) in causes.iter().zip(self.missed).filter(|(_, (_, at))| at.is_some_and(is_recent)) {
+            out.add(
+                Code::DnsAnswersMissed,
+                format!("rules by DNS name may have denied allowed connections: {cause}"),
+            );
+        }
+        let untrusted = learner.lock().table.counters().untrusted;
+        if let Some((_, client, resolver)) = untrusted.filter(|(time, ..)| is_recent(*time))
+            && let Some(pod) = query::local_pod_at(world, client)
+            && query::lookup_clients(world)
+                .get(&client)
+                .is_some_and(|it| !it.trusted_resolvers.contains(&resolver))
+        {
+            let message = format!(
+                "pod {pod} has looked up an allowed name at {resolver}, whose answers do not count; if that is your DNS \
+                 server, list it with the others in spec.trustedResolvers"
+            );
+            out.add(Code::DnsResolverNotTrusted, message);
+        }
+    }
+
+    fn metrics(&self, _: &Context<'_>, out: &mut Samples) {
+        let (answers, size) = self.learner.as_ref().map_or((0, 0), |(learner, _)| {
+            let state = learner.lock();
+            (state.table.counters().answers, state.table.size())
+        });
+        out.counter("lookup_answers", "DNS answers with addresses that pods have received", &[], answers);
+        out.gauge("lookup_addresses", "Addresses that the agent remembers from pods' DNS lookups", &[], size);
+        for (reason, (count, _)) in MISS_REASONS.into_iter().zip(self.missed) {
+            out.counter(
+                "lookup_missed",
+                "DNS packets and addresses that the agent has missed",
+                &[("reason", &reason)],
+                count,
+            );
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! The sets of the policy table that hold the addresses which pods have looked up.
+//!
+//! Their elements are not rows: [messages](super::Message) add and delete them, without a transaction or a new epoch. They have no
+//! timeouts, so they stay while the agent is down.
+
+use std::net::IpAddr;
+
+use tartan_model::Family;
+
+use super::dynamic;
+use super::message::{self, Operation};
+use crate::by_family;
+use crate::nftables::CtDirection::{Original, Reply};
+use crate::nftables::KeyType::{Address, Mark};
+use crate::nftables::{ByFamily, Chain, DROP, Field, Rule, Set, Statement};
+use crate::reserved::priority;
+
+/// The addresses to which a pod may open connections.
+pub static LEARNED: ByFamily =
+    by_family!("learned", |name, F| dynamic(name, &[Mark, Mark, Address(F), Address(F)]));
+/// The addresses to which a pod may only continue its connections.
+pub static EXPIRED: ByFamily =
+    by_family!("expired", |name, F| dynamic(name, &[Mark, Mark, Address(F), Address(F)]));
+
+/// A server that a pod has looked up by one of the names of a set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LearnedAddress {
+    /// The ID of the [`tartan_model::NameSet`].
+    pub set: u64,
+    pub client: IpAddr,
+    pub server: IpAddr,
+}
+
+pub fn sets() -> impl Iterator<Item = &'static Set> {
+    LEARNED.0.iter().chain(&EXPIRED.0)
+}
+
+/// Returns the chains that apply the agent's messages.
+pub fn chains() -> [Chain; 2] {
+    let rules = Family::ALL.into_iter().flat_map(|f| {
+        let add = |sets: &ByFamily| Statement::Update(sets[f].name.clone(), message::learned_key(f), None);
+        let delete = |sets: &ByFamily| Statement::Delete(sets[f].name.clone(), message::learned_key(f));
+        [
+            vec![Operation::Allow.matches(f), add(&LEARNED), delete(&EXPIRED), DROP],
+            vec![Operation::Expire.matches(f), add(&EXPIRED), delete(&LEARNED), DROP],
+            // Expiry must take effect even if the other set is full. The message is then not confirmed.
+            vec![Operation::Expire.matches(f), delete(&LEARNED)],
+            vec![Operation::Remove.matches(f), delete(&LEARNED), delete(&EXPIRED), DROP],
+        ]
+    });
+    message::chains("learn", priority::LEARNED_ADDRESSES, rules.collect())
+}
+
+/// Returns the conditions, of which one holds if the client has looked up the server by a name of this set.
+pub fn conditions(set: u64) -> impl Iterator<Item = Rule> {
+    let [a, b, c, d, e, f, g, h] = set.to_ne_bytes();
+    let [first, second] = [[a, b, c, d], [e, f, g, h]].map(|half| Field::Constant(u32::from_ne_bytes(half)));
+    let key =
+        move |family| [first, second, Field::CtSource(Original, family), Field::CtSource(Reply, family)];
+    let learned = Family::ALL.map(|family| vec![LEARNED[family].contains(key(family))]);
+    let expired =
+        Family::ALL.map(|family| vec![Statement::IsConfirmed, EXPIRED[family].contains(key(family))]);
+    learned.into_iter().chain(expired)
+}

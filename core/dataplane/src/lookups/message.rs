@@ -1,0 +1,104 @@
+//! The packets by which the agent changes dynamic sets.
+//!
+//! An nftables transaction makes other programs, such as `iptables-restore`, start again. So the agent sends a packet to the
+//! loopback address instead, and a rule copies its fields into a set. The rule then drops the packet, which tells the sender
+//! that it has worked. Only a process with `CAP_NET_RAW` in the node's namespace can send one, and such a process could also forge
+//! DNS answers.
+
+use std::net::IpAddr;
+
+use tartan_model::Family;
+
+use super::learned::LearnedAddress;
+use crate::nftables::{Chain, Field, Hook, Rule, Statement, goto, is};
+
+/// The IP protocol of messages, which is reserved for experiments (RFC 3692).
+pub const MESSAGE_PROTOCOL: u8 = 253;
+const MAGIC: &[u8] = b"tartan";
+/// The offsets of a message's fields. The operation and the family follow the magic.
+const OPERATION_AT: u8 = 6;
+const SET_AT: u8 = 8;
+const CLIENT_AT: u8 = 16;
+const SERVER_AT: u8 = 32;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Message {
+    /// Allows new connections to an address.
+    Allow(LearnedAddress),
+    /// Allows only the connections to an address that exist already.
+    Expire(LearnedAddress),
+    Remove(LearnedAddress),
+    /// Holds the DNS answers to a pod.
+    Hold(IpAddr),
+    /// Copies the DNS answers to a pod.
+    Watch(IpAddr),
+    Ignore(IpAddr),
+    /// Reports that the agent reads held answers.
+    Heartbeat,
+    StopHolding,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Operation {
+    Allow = 1,
+    Expire,
+    Remove,
+    Hold,
+    Watch,
+    Ignore,
+    Heartbeat,
+    StopHolding,
+}
+
+impl Operation {
+    pub(super) fn matches(self, family: Family) -> Statement {
+        is(Field::Raw { offset: OPERATION_AT, length: 2 }, vec![self as u8, family.bits()])
+    }
+}
+
+impl Message {
+    /// Returns the payload of the IP packet.
+    pub fn encode(self) -> Vec<u8> {
+        let none = IpAddr::from([0; 4]);
+        let about = |client| LearnedAddress { set: 0, client, server: none };
+        let (operation, LearnedAddress { set, client, server }) = match self {
+            Message::Allow(address) => (Operation::Allow, address),
+            Message::Expire(address) => (Operation::Expire, address),
+            Message::Remove(address) => (Operation::Remove, address),
+            Message::Hold(pod) => (Operation::Hold, about(pod)),
+            Message::Watch(pod) => (Operation::Watch, about(pod)),
+            Message::Ignore(pod) => (Operation::Ignore, about(pod)),
+            Message::Heartbeat => (Operation::Heartbeat, about(none)),
+            Message::StopHolding => (Operation::StopHolding, about(none)),
+        };
+        let mut bytes = [MAGIC, &[operation as u8, Family::of(client).bits()], &set.to_ne_bytes()].concat();
+        for address in [client, server] {
+            match address {
+                IpAddr::V4(address) => bytes.extend(address.octets().into_iter().chain([0; 12])),
+                IpAddr::V6(address) => bytes.extend(address.octets()),
+            }
+        }
+        bytes
+    }
+}
+
+pub(super) fn client(family: Family) -> Field {
+    Field::Raw { offset: CLIENT_AT, length: family.bits() / 8 }
+}
+
+/// Returns the fields of a [`LearnedAddress`], in the order of its key.
+pub(super) fn learned_key(family: Family) -> Vec<Field> {
+    let [first, second] = [SET_AT, SET_AT + 4].map(|offset| Field::Raw { offset, length: 4 });
+    vec![first, second, client(family), Field::Raw { offset: SERVER_AT, length: family.bits() / 8 }]
+}
+
+/// Returns the chains that apply these rules to messages.
+pub(super) fn chains(name: &'static str, priority: i32, rules: Vec<Rule>) -> [Chain; 2] {
+    let own = format!("{name}_by_operation");
+    let is_message = vec![
+        is(Field::Protocol, &[MESSAGE_PROTOCOL]),
+        is(Field::Raw { offset: 0, length: OPERATION_AT }, MAGIC),
+        goto(own.clone()),
+    ];
+    [Chain::new(own, rules), Chain::filter(name, Hook::Output, priority, vec![is_message])]
+}

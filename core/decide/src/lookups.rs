@@ -1,0 +1,120 @@
+//! Rules by DNS name: which pods' answers the agent reads, and what their lookups mean for policies.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+
+use tartan_lookups::{ClientSettings, Lookup, LookupSource};
+use tartan_model::{Cidr, DomainName, Endpoint, NAME_SERVERS, NameSet, PodName};
+use tartan_objects::network::{LOOKUP_GRACE_SECONDS, Network};
+use tartan_policy::explain::Flow;
+
+use crate::policy::endpoints::EndpointId;
+use crate::{Phase, World, addresses};
+
+/// The usual address of Kubernetes' NodeLocal DNSCache.
+const NODE_LOCAL_CACHE: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 20, 10));
+
+/// The World's knowledge about DNS.
+#[derive(Debug, Clone, Default)]
+pub struct Lookups {
+    /// Only queries read this. No decision depends on it.
+    pub(crate) source: LookupHandle,
+    /// The addresses of the Service `kube-dns`.
+    pub(crate) cluster_resolvers: Vec<IpAddr>,
+}
+
+/// Access to the lookups of this node's pods, which other threads keep up to date.
+#[derive(Debug, Clone, Default)]
+pub struct LookupHandle(pub Option<Arc<dyn LookupSource>>);
+
+impl PartialEq for LookupHandle {
+    fn eq(&self, other: &LookupHandle) -> bool {
+        let pointer =
+            |handle: &LookupHandle| handle.0.as_ref().map(|source| Arc::as_ptr(source).cast::<()>());
+        pointer(self) == pointer(other)
+    }
+}
+
+impl Eq for LookupHandle {}
+
+/// Which kind of connection is evaluated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Age {
+    New,
+    /// The connection has passed, so expired lookups count too.
+    Established,
+}
+
+/// Returns the settings for each address of this node's pods.
+pub fn lookup_clients(world: &World) -> BTreeMap<IpAddr, ClientSettings> {
+    let pools: Arc<[Cidr]> = world.networks.iter().flat_map(Network::ranges).collect();
+    let usual: Arc<[IpAddr]> = match world.workloads.reports_own_pods() {
+        true => world.lookups.cluster_resolvers.iter().copied().chain([NODE_LOCAL_CACHE]).collect(),
+        false => NAME_SERVERS.iter().chain(world.local.resolvers()).copied().collect(),
+    };
+    // A new pod may look up a name as soon as its interface is up.
+    let endpoints =
+        || world.workloads.endpoints().filter(|it| it.phase != Phase::Leaving).map(|it| &it.endpoint);
+    let mut by_pod: BTreeMap<(&PodName, &str), Vec<IpAddr>> = BTreeMap::new();
+    for endpoint in endpoints() {
+        by_pod.entry((&endpoint.pod, &endpoint.netns.path)).or_default().extend(&endpoint.addresses);
+    }
+    let mut clients = BTreeMap::new();
+    for endpoint in endpoints() {
+        let network = world.networks.get(&endpoint.network);
+        let configured = network.map(|it| &it.trusted_resolvers).filter(|resolvers| !resolvers.is_empty());
+        let settings = ClientSettings {
+            owner: format!("{} {}", endpoint.key, endpoint.since_ms),
+            addresses: by_pod.get(&(&endpoint.pod, &endpoint.netns.path)).cloned().unwrap_or_default(),
+            sets: name_sets(world, endpoint),
+            trusted_resolvers: configured
+                .map_or_else(|| usual.clone(), |resolvers| resolvers.as_slice().into()),
+            pools: pools.clone(),
+            grace_seconds: network.map_or(LOOKUP_GRACE_SECONDS, |network| network.lookup_grace_seconds),
+        };
+        clients.extend(endpoint.addresses.iter().map(|address| (*address, settings.clone())));
+    }
+    clients
+}
+
+/// Returns the local pod that has an address.
+pub fn local_pod_at(world: &World, address: IpAddr) -> Option<&PodName> {
+    world.workloads.with_address(address).map(|endpoint| &endpoint.pod)
+}
+
+pub(crate) fn name_sets(world: &World, endpoint: &Endpoint) -> Vec<Arc<NameSet>> {
+    world.policy.engine().name_sets(&EndpointId::pod(world.local.id(), &endpoint.key))
+}
+
+/// Returns the client's lookups that have returned the server's address, the latest first. Those of pods' addresses never count.
+pub(crate) fn of_flow(world: &World, flow: &Flow) -> Vec<Lookup> {
+    let source = world
+        .lookups
+        .source
+        .0
+        .as_ref()
+        .filter(|_| addresses::network_containing(world, flow.server).is_none());
+    source.map(|source| source.of_address(flow.client, flow.server)).unwrap_or_default()
+}
+
+/// Returns the names by which rules match the server of a connection.
+pub(crate) fn names(world: &World, flow: &Flow, age: Age) -> Vec<DomainName> {
+    let counts =
+        |lookup: &&Lookup| lookup.untrusted.is_none() && (age == Age::Established || !lookup.is_expired);
+    let lookups = of_flow(world, flow);
+    if age == Age::New && !lookups.is_empty() && failure(world).is_some() {
+        return Vec::new();
+    }
+    lookups.iter().filter(counts).flat_map(|lookup| lookup.names.iter().cloned()).collect()
+}
+
+/// Returns the names of the latest lookup of a connection's server from a trusted resolver.
+pub(crate) fn latest_names(world: &World, flow: &Flow) -> Option<Arc<[DomainName]>> {
+    let mut lookups = of_flow(world, flow).into_iter();
+    lookups.find(|lookup| lookup.untrusted.is_none() && !lookup.names.is_empty()).map(|lookup| lookup.names)
+}
+
+pub(crate) fn failure(world: &World) -> Option<String> {
+    world.lookups.source.0.as_ref()?.failure()
+}

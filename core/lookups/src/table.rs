@@ -1,0 +1,304 @@
+//! The lookups of all pods of a node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use etherparse::{NetSlice, SlicedPacket, TransportSlice};
+use tartan_dataplane::lookups::Message;
+use tartan_dataplane::lookups::learned::LearnedAddress;
+use tartan_model::DomainName;
+
+use crate::answer::Answer;
+use crate::client::{Client, ClientSettings, MAX_PER_CLIENT, SavedClient};
+use crate::server::Entry;
+use crate::{Lookup, Sender};
+
+/// Maximum number of servers of all pods together. Beyond it, the pod with the most loses some.
+pub const MAX_TOTAL: usize = 262_144;
+/// How long an expired address without a connection is remembered, for `tartan explain`.
+const KEEP_EXPIRED_MS: u64 = 600_000;
+/// An address is allowed for at least this long, so that a TTL of 0 works without a grace period.
+const MIN_LIFETIME_MS: u64 = 1_000;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Counters {
+    /// The answers with addresses.
+    pub answers: u64,
+    /// The packets that were not read, because their pod has received too many bytes.
+    pub over_budget: u64,
+    /// The allowed addresses that were removed to make room for others.
+    pub evicted: u64,
+    /// Changes whenever an address gets another name.
+    pub version: u64,
+    /// The latest answer that a rule by name did not accept because of its resolver: the time, the pod and the resolver.
+    pub untrusted: Option<(u64, IpAddr, IpAddr)>,
+}
+
+#[derive(Debug, Default)]
+pub struct LookupTable {
+    clients: BTreeMap<IpAddr, Client>,
+    counters: Counters,
+    /// True while the kernel may still have former rules, because a change has failed.
+    pub keeps_former_rules: bool,
+}
+
+impl LookupTable {
+    /// Takes over what the previous agent has saved, and its elements in the kernel. Those stay for the grace period, because pods
+    /// may have repeated their lookups meanwhile.
+    pub fn restore(
+        clients: BTreeMap<IpAddr, ClientSettings>,
+        saved: Vec<SavedClient>,
+        elements: Vec<(LearnedAddress, bool)>,
+        now: u64,
+        send: Sender<'_>,
+    ) -> LookupTable {
+        let mut clients: BTreeMap<IpAddr, Client> = clients
+            .into_iter()
+            .map(|(address, settings)| (address, Client::new(address, settings)))
+            .collect();
+        for saved in &saved {
+            clients
+                .entry(saved.address)
+                .and_modify(|client| client.settings.grace_seconds = saved.grace_seconds);
+        }
+        for (element, is_expired) in elements {
+            let Some(client) = clients.get_mut(&element.client) else {
+                send(Message::Remove(element));
+                continue;
+            };
+            let expires_at = if is_expired { now } else { now + lifetime_ms(0, &client.settings) };
+            let entry = Entry {
+                names: [].into(),
+                resolver: None,
+                untrusted: None,
+                seen_at: now,
+                expires_at,
+                sets: vec![element.set],
+            };
+            client.restore(element.server, entry, Some((element.set, is_expired)));
+        }
+        for SavedClient { address, owner, entries, .. } in saved {
+            if let Some(client) = clients.get_mut(&address).filter(|client| client.settings.owner == owner) {
+                entries.into_iter().for_each(|(server, entry)| client.restore(server, entry, None));
+            }
+        }
+        clients.values_mut().for_each(|client| client.reassign(now, send));
+        LookupTable { clients, ..LookupTable::default() }
+    }
+
+    pub fn save(&self) -> Vec<SavedClient> {
+        let saved = |(address, client): (&IpAddr, &Client)| {
+            let all = client
+                .servers
+                .iter()
+                .flat_map(|(server, known)| known.entries.iter().map(move |it| (*server, it)));
+            let entries = all
+                .filter(|(_, entry)| !entry.names.is_empty())
+                .map(|(server, entry)| (server, entry.clone()));
+            SavedClient {
+                address: *address,
+                owner: client.settings.owner.clone(),
+                grace_seconds: client.settings.grace_seconds,
+                entries: entries.collect(),
+            }
+        };
+        self.clients.iter().filter(|(_, client)| client.weight > 0).map(saved).collect()
+    }
+
+    /// Sets the pods. An address that is gone, or has another owner, loses its lookups at once. New rules get the addresses of
+    /// earlier lookups, so call this before they are in force.
+    pub fn configure(&mut self, wanted: BTreeMap<IpAddr, ClientSettings>, now: u64, send: Sender<'_>) {
+        self.clients.retain(|address, client| {
+            let stays = wanted.get(address).is_some_and(|settings| settings.owner == client.settings.owner);
+            if !stays {
+                send(Message::Ignore(*address));
+                client.clear(send);
+            }
+            stays
+        });
+        for (address, settings) in wanted {
+            let had_rules = self.clients.get(&address).map(Client::has_rules);
+            let client =
+                self.clients.entry(address).or_insert_with(|| Client::new(address, settings.clone()));
+            if had_rules != Some(!settings.sets.is_empty()) {
+                send(interest(address, &settings));
+            }
+            client.configure(settings, now, send);
+        }
+        self.enforce_limits(send);
+    }
+
+    /// Tells a new table in the kernel whose answers to hold and to copy.
+    pub fn send_interests(&self, send: Sender<'_>) {
+        self.clients.iter().for_each(|(address, client)| send(interest(*address, &client.settings)));
+    }
+
+    /// Sends the elements that the kernel lacks, and removes those that no lookup explains. `found` may be slightly out of date.
+    pub fn repair(&self, found: &[(LearnedAddress, bool)], send: Sender<'_>) {
+        let mut found: BTreeMap<LearnedAddress, bool> = found.iter().copied().collect();
+        for (client, Client { servers, .. }) in &self.clients {
+            for (server, known) in servers {
+                for (set, is_expired) in known.elements.iter().copied() {
+                    let address = LearnedAddress { set, client: *client, server: *server };
+                    if found.remove(&address) != Some(is_expired) {
+                        send(if is_expired { Message::Expire(address) } else { Message::Allow(address) });
+                    }
+                }
+            }
+        }
+        found.into_keys().for_each(|address| send(Message::Remove(address)));
+    }
+
+    /// Learns from an IP packet from port 53 to a pod. For UDP, the kernel has checked that it answers a query of that pod.
+    pub fn observe(&mut self, packet: &[u8], now: u64, send: Sender<'_>) {
+        let Ok(SlicedPacket { net, transport, .. }) = SlicedPacket::from_ip(packet) else { return };
+        let (resolver, pod): (IpAddr, IpAddr) = match net {
+            Some(NetSlice::Ipv4(ip)) => {
+                (ip.header().source_addr().into(), ip.header().destination_addr().into())
+            }
+            Some(NetSlice::Ipv6(ip)) => {
+                (ip.header().source_addr().into(), ip.header().destination_addr().into())
+            }
+            _ => return,
+        };
+        let Some(client) = self.clients.get_mut(&pod) else { return };
+        if !client.admit(packet.len(), now) {
+            self.counters.over_budget += 1;
+            return;
+        }
+        let answers: Vec<Answer> = match transport {
+            Some(TransportSlice::Udp(datagram)) => Answer::parse(datagram.payload()).into_iter().collect(),
+            Some(TransportSlice::Tcp(segment)) => client
+                .streams
+                .take(resolver, &segment, now)
+                .iter()
+                .filter_map(|it| Answer::parse(it))
+                .collect(),
+            _ => return,
+        };
+        answers.iter().for_each(|answer| self.learn([pod, resolver], answer, now, send));
+    }
+
+    fn learn(&mut self, [pod, resolver]: [IpAddr; 2], answer: &Answer, now: u64, send: Sender<'_>) {
+        let Some(ClientSettings { addresses, trusted_resolvers, .. }) =
+            self.clients.get(&pod).map(|it| &it.settings)
+        else {
+            return;
+        };
+        let untrusted = Some(resolver).filter(|resolver| !trusted_resolvers.contains(resolver));
+        self.counters.answers += 1;
+        for own in addresses.clone() {
+            let Some(client) = self.clients.get_mut(&own) else { continue };
+            for (server, ttl) in
+                answer.addresses.iter().filter(|(server, _)| server.is_ipv4() == own.is_ipv4())
+            {
+                if untrusted.is_some()
+                    && client.settings.sets.iter().any(|set| set.matches(&answer.names, *server))
+                {
+                    self.counters.untrusted = Some((now, pod, resolver));
+                }
+                let expires_at = now + lifetime_ms(*ttl, &client.settings);
+                let entry = Entry {
+                    names: answer.names.clone(),
+                    resolver: Some(resolver),
+                    untrusted,
+                    seen_at: now,
+                    expires_at,
+                    sets: Vec::new(),
+                };
+                // Make room first, so that the new address is not the one that is evicted.
+                while client.weight >= MAX_PER_CLIENT && !client.servers.contains_key(server) {
+                    self.counters.evicted += client.evict(send);
+                }
+                self.counters.version += u64::from(client.add(*server, entry, now, send));
+            }
+        }
+        self.enforce_limits(send);
+    }
+
+    fn enforce_limits(&mut self, send: Sender<'_>) {
+        loop {
+            let is_full = self.size() > MAX_TOTAL;
+            let largest = self.clients.values_mut().max_by_key(|client| client.weight);
+            let Some(largest) = largest.filter(|client| is_full || client.weight > MAX_PER_CLIENT) else {
+                return;
+            };
+            self.counters.evicted += largest.evict(send);
+        }
+    }
+
+    /// Stops new connections to the addresses whose time has passed.
+    pub fn expire(&mut self, now: u64, send: Sender<'_>) {
+        self.clients.values_mut().for_each(|client| client.expire(self.keeps_former_rules, now, send));
+    }
+
+    /// Returns true if the addresses of a rule that has changed are still kept.
+    pub fn has_former_rules(&self) -> bool {
+        self.clients.values().any(Client::has_former_rules)
+    }
+
+    /// Returns the pods' addresses whose connections [`LookupTable::sweep`] needs to know.
+    pub fn clients_to_sweep(&self, now: u64) -> BTreeSet<IpAddr> {
+        let is_due = |client: &Client| {
+            client.weight > MAX_PER_CLIENT / 2
+                || client.servers.values().any(|server| server.expires_at() + KEEP_EXPIRED_MS <= now)
+        };
+        self.clients.iter().filter(|(_, client)| is_due(client)).map(|(address, _)| *address).collect()
+    }
+
+    /// Forgets the long-expired servers of these clients, unless they are among the `connected` pairs of client and server.
+    pub fn sweep(
+        &mut self,
+        clients: &BTreeSet<IpAddr>,
+        connected: &BTreeSet<[IpAddr; 2]>,
+        now: u64,
+        send: Sender<'_>,
+    ) {
+        for (address, client) in self.clients.iter_mut().filter(|(address, _)| clients.contains(address)) {
+            let mut unused = Vec::new();
+            for (server, known) in &mut client.servers {
+                known.is_connected = connected.contains(&[*address, *server]);
+                unused.extend(
+                    (!known.is_connected && known.expires_at() + KEEP_EXPIRED_MS <= now).then_some(*server),
+                );
+            }
+            unused.into_iter().for_each(|server| client.remove(server, send));
+        }
+    }
+
+    /// Returns a pod's lookups that have returned an address, the latest first.
+    pub fn of_address(&self, client: IpAddr, server: IpAddr, now: u64) -> Vec<Lookup> {
+        let known = self.clients.get(&client).and_then(|client| client.servers.get(&server));
+        known
+            .into_iter()
+            .flat_map(|known| known.entries.iter().rev())
+            .map(|it| it.lookup(server, now))
+            .collect()
+    }
+
+    /// Returns a pod's lookups that have led through a name, the latest first.
+    pub fn of_name(&self, client: IpAddr, name: &DomainName, now: u64) -> Vec<Lookup> {
+        let servers = self.clients.get(&client).into_iter().flat_map(|client| &client.servers);
+        let all = servers.flat_map(|(server, known)| known.entries.iter().map(move |entry| (*server, entry)));
+        let mut found: Vec<(IpAddr, &Entry)> = all.filter(|(_, entry)| entry.names.contains(name)).collect();
+        found.sort_by_key(|(_, entry)| std::cmp::Reverse(entry.seen_at));
+        found.into_iter().map(|(server, entry)| entry.lookup(server, now)).collect()
+    }
+
+    /// Returns the number of remembered servers, as [`MAX_TOTAL`] counts them.
+    pub fn size(&self) -> usize {
+        self.clients.values().map(|client| client.weight).sum()
+    }
+
+    pub fn counters(&self) -> &Counters {
+        &self.counters
+    }
+}
+
+fn interest(address: IpAddr, settings: &ClientSettings) -> Message {
+    if settings.sets.is_empty() { Message::Watch(address) } else { Message::Hold(address) }
+}
+
+fn lifetime_ms(ttl_seconds: u32, settings: &ClientSettings) -> u64 {
+    ((u64::from(ttl_seconds) + u64::from(settings.grace_seconds)) * 1000).max(MIN_LIFETIME_MS)
+}

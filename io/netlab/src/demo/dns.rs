@@ -1,0 +1,55 @@
+//! The demo's DNS server, which knows one name, and its client.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+
+use hickory_proto::op::{Message, MessageType, OpCode, Query};
+use hickory_proto::rr::{Name, Record, RecordType};
+use tartan_model::{Cidr, Family};
+
+use super::CLIENT_TIMEOUT;
+
+pub(super) const PORT: u16 = 53;
+pub(super) const API_NAME: &str = "api.bank.example";
+const TTL_SECONDS: u32 = 30;
+
+pub(super) fn serve(socket: &UdpSocket) {
+    let mut query = [0; 512];
+    while let Ok((length, client)) = socket.recv_from(&mut query) {
+        if let Some(answer) = query.get(..length).and_then(answer) {
+            socket.send_to(&answer, client).ok();
+        }
+    }
+}
+
+/// Answers a query for [`API_NAME`] with an address of the lab's outside host, and any other with no record.
+fn answer(query: &[u8]) -> Option<Vec<u8>> {
+    let mut message = Message::from_vec(query).ok()?;
+    let question = message.queries.first()?;
+    let address: IpAddr = match question.query_type() {
+        RecordType::A => Ipv4Addr::new(192, 0, 2, 2).into(),
+        _ => Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 2).into(),
+    };
+    if Some(question.name()) == absolute(API_NAME).as_ref() {
+        message.answers.push(Record::from_rdata(question.name().clone(), TTL_SECONDS, address.into()));
+    }
+    message.metadata.message_type = MessageType::Response;
+    message.to_vec().ok()
+}
+
+/// Returns a name's address in the family of the server.
+pub(super) fn look_up(server: IpAddr, name: &str) -> Option<IpAddr> {
+    let mut query = Message::new(0, MessageType::Query, OpCode::Query);
+    query
+        .queries
+        .push(Query::query(absolute(name)?, if server.is_ipv4() { RecordType::A } else { RecordType::AAAA }));
+    let socket = UdpSocket::bind((Cidr::everything(Family::of(server)).first(), 0)).ok()?;
+    socket.set_read_timeout(Some(CLIENT_TIMEOUT)).ok()?;
+    socket.send_to(&query.to_vec().ok()?, (server, PORT)).ok()?;
+    let mut answer = [0; 512];
+    let length = socket.recv(&mut answer).ok()?;
+    Message::from_vec(answer.get(..length)?).ok()?.answers.first()?.data.ip_addr()
+}
+
+fn absolute(name: &str) -> Option<Name> {
+    Name::from_ascii(format!("{name}.")).ok()
+}

@@ -27,6 +27,7 @@ pub(crate) const TO_TEST: &[&str] = &[
     "containernetworking-plugins",
     "podman",
     "busybox-static",
+    "musl-tools",
     "socat",
     "tmux",
     "chromium",

@@ -23,6 +23,7 @@ pub mod fill;
 mod flood;
 mod interrupt;
 mod left;
+pub mod lookups;
 pub mod metrics;
 mod nat;
 mod outside;

@@ -15,6 +15,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
+use tartan_model::Family;
+use tartan_scenarios::lookups::{RESOLVER, Stub, only_names, serve_echo};
 use tartan_scenarios::policies::{add_pods, apply, only_from};
 use tartan_scenarios::{Lab, inside, programs, wait_until};
 use tartan_vm::test_on_each_release;
@@ -46,7 +48,9 @@ fn inside_a_virtual_machine() {
     let begin = Instant::now();
     // The machine's clock goes slower than ours where it works.
     let step = |what: &str| println!("{:>6.1} s: {what}", begin.elapsed().as_secs_f64());
-    let lab = Lab::up("vm", &["--preset", "canal", "--nodes", "2", "--pods", "0", "--family", "dual"]);
+    let options =
+        format!("--preset canal --nodes 2 --pods 0 --family dual --set trustedResolvers=[{RESOLVER}]");
+    let lab = Lab::up("vm", &options.split(' ').collect::<Vec<_>>());
     step("the lab is up");
     add_pods(&lab, &["web@n1", "friend@n2", "foe@n2"]);
     assert!(lab.full_within(PATIENCE).is_some(), "{}", lab.status("n1"));
@@ -91,5 +95,18 @@ fn inside_a_virtual_machine() {
     wait_until("the rules are back", PATIENCE, || verdicts() == [2, 0]);
     step("flushed rules are back");
     lab.wait_until_healthy(&["n1", "n2"]);
+    allows_by_name(&lab);
+    step("a rule by name holds");
     lab.down();
+}
+
+fn allows_by_name(lab: &Lab) {
+    lab.serve_outside_names();
+    serve_echo(&lab.netns("outside"), 80);
+    apply(lab, &only_names("web", &["*.allowed.test"]).to_string());
+    let web = lab.netns("default_web");
+    for (name, is_allowed) in [("h1.allowed.test", true), ("h2.other.test", false)] {
+        let addresses = inside(&web, || Stub::udp(RESOLVER, PATIENCE).resolve(name, Family::Ipv4)).unwrap();
+        assert_eq!(connects(&web, addresses[0]), is_allowed, "{name}: {}", lab.status("n1"));
+    }
 }

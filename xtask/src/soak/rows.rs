@@ -177,6 +177,9 @@ const ROWS: &[Row] = &[
         .of("kube_proxy", "absent::")
         .needs(image)
         .timed(),
+    row("dns-names", "no first SYN is denied in 10,000 lookups per setup, and 100 kills of the agent break no known address")
+        .of("lookups", "")
+        .timed(),
     row("failover", "LoadBalancer addresses move in 2 s, and have one node 5 s after each of 20 sequences of cuts")
         .of("services", "announcing::")
         .with("TARTAN_CUT_SEEDS", "20")

@@ -16,6 +16,7 @@ mod degraded;
 mod envoy;
 mod manual;
 mod metrics;
+mod names;
 mod outage;
 mod restarts;
 mod rights;

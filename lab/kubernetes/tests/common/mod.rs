@@ -3,6 +3,7 @@
 
 pub(crate) mod apps;
 pub(crate) mod everyday;
+pub(crate) mod names;
 mod webhook;
 
 use std::io::Read;

@@ -30,6 +30,7 @@ fn canal_needs_no_kube_proxy() {
     let Some(cluster) = bare() else { return };
     cluster.installed(&["--preset", "canal", "--set", "network.services=true"]);
     Everyday::deploy(&cluster).check(false);
+    crate::common::names::check_rules_by_name(&cluster);
     let namespace = cluster.namespace("life");
     let pods = namespace.pods(&["client@n1", "old@n2", "new@n2"]);
     pods.iter().for_each(|pod| pod.answer().unwrap());

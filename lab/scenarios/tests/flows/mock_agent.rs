@@ -158,7 +158,17 @@ pub(crate) fn empty_report() -> FlowReport {
 pub(crate) fn add_workload(report: &mut FlowReport, namespace: &str, name: &str) -> usize {
     let (namespace, pod, workload) = (Some(namespace.into()), Some(format!("{name}-0")), Some(name.into()));
     let labels = [("app".into(), name.into())].into();
-    report.parties.push(Party { kind: PartyKind::Pod, namespace, pod, workload, node: None, labels });
+    let (node, name, aliases) = Default::default();
+    report.parties.push(Party {
+        kind: PartyKind::Pod,
+        namespace,
+        pod,
+        workload,
+        node,
+        labels,
+        name,
+        aliases,
+    });
     report.parties.len() - 1
 }
 

@@ -37,9 +37,12 @@ fn the_demo_can_be_explored_with_mouse_and_keyboard() {
     let lab = demo(&[]);
     let (ui, mut browser) = (Ui::start(&["--lab", lab.name()]), Browser::start());
     browser.open(&ui.url);
-    browser.wait_for("all('.box').length === 10 && all('#flows tbody tr').length > 5");
-    assert_eq!(browser.eval("texts('.frame .title').sort()"), json!(["payments", "platform", "shop"]));
-    assert_eq!(browser.eval("[all('.edge.allowed').length, all('.edge.denied').length]"), json!([10, 1]));
+    browser.wait_for("all('.box').length === 11 && all('#flows tbody tr').length > 5");
+    assert_eq!(
+        browser.eval("texts('.frame .title').sort()"),
+        json!(["External servers", "payments", "platform", "shop"])
+    );
+    assert_eq!(browser.eval("[all('.edge.allowed').length, all('.edge.denied').length]"), json!([11, 1]));
     assert_no_overlap(&mut browser);
 
     // A denied edge leads to its rule, to the label that did not match, and to a policy that works.
@@ -72,13 +75,13 @@ fn the_demo_can_be_explored_with_mouse_and_keyboard() {
     browser.wait_for(&only_denied);
     let url = browser.eval("location.href");
     browser.open(&ui.url);
-    browser.wait_for("all('.box').length === 10");
+    browser.wait_for("all('.box').length === 11");
     browser.open(url.as_str().unwrap());
     browser
         .wait_for(&format!("{only_denied} && all('[name=denied]')[0].checked && all('#details pre').length"));
     browser.click("#clear");
     browser.click("[data-namespace=payments]");
-    browser.wait_for(&format!("{BOXES}.join() === 'checkout,gateway,ledger,postgres' && location.search.includes('namespace=payments')"));
+    browser.wait_for(&format!("{BOXES}.join() === 'api.bank.example,checkout,gateway,ledger,postgres' && location.search.includes('namespace=payments')"));
     browser.click("#clear");
     ["/", "c", "a", "r", "t"].into_iter().for_each(|key| browser.press(key));
     browser.wait_for(&format!("{BOXES}.join() === 'cart,frontend,redis' && texts('#flows tbody tr').every((row) => row.includes('cart'))"));
@@ -99,7 +102,7 @@ fn the_demo_can_be_explored_with_mouse_and_keyboard() {
     lab.lab(&["fault", "add", "kill", "n2"]).ok();
     browser.wait_for("texts('.node summary')[0].startsWith('n2no answer')");
     browser.click("[data-view=traffic]");
-    browser.wait_for("texts('#notices')[0].includes('Node n2 does not answer') && all('.box').length >= 10");
+    browser.wait_for("texts('#notices')[0].includes('Node n2 does not answer') && all('.box').length >= 11");
 
     let origin = ui.url.split_once("/?").unwrap().0.to_owned();
     assert_eq!(browser.requests.iter().find(|url| !url.starts_with(&origin)), None);
@@ -205,7 +208,7 @@ fn many_namespaces_collapse_and_open_without_overlapping_labels() {
         browser.wait_for("all('.box.collapsed').length === 50 && all('.edge.denied').length === 5");
         assert_no_overlap(&mut browser);
         browser.click("[data-namespace=alerts]");
-        browser.wait_for("all('.box:not(.collapsed)').length >= 10");
+        browser.wait_for("all('.box:not(.collapsed)').length >= 11");
         assert_no_overlap(&mut browser);
         assert_eq!(browser.eval("all('#map')[0].scrollWidth - all('#map')[0].clientWidth"), Value::from(0));
     }
@@ -218,7 +221,7 @@ fn a_database_that_refuses_or_ignores_connections_shows_within_ten_seconds() {
     let (ui, mut browser) = (Ui::start(&["--lab", lab.name()]), Browser::start());
     browser.resize(1440, 900);
     browser.open(&ui.url);
-    browser.wait_for("all('.box').length === 10");
+    browser.wait_for("all('.box').length === 11");
     for (pod, port, action, shown, clients) in [
         ("platform/postgres-1", 5432, "reject with tcp reset", "postgres5432 refused", 2),
         ("platform/redis-1", 6379, "drop", "redis6379 no answer", 1),

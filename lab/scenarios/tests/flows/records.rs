@@ -79,7 +79,7 @@ fn assert_recorded(bed: &Testbed, measured: &BTreeMap<u16, Measured>, decision: 
     let mut worst: f64 = 0.0;
     for (flow, port) in flows.iter().zip(&ports) {
         let Measured { kind, family, through_service, bytes } = &measured[port];
-        let end = |address, port: u16, pod: &str, node: &str| json!({"address": address, "port": port, "namespace": "default", "pod": pod, "workload": pod, "labels": {"app": pod}, "node": node, "kind": "pod"});
+        let end = |address, port: u16, pod: &str, node: &str| json!({"address": address, "port": port, "namespace": "default", "pod": pod, "workload": pod, "labels": {"app": pod}, "node": node, "kind": "pod", "name": null});
         let mut server = end(bed.server(*family).ip(), PORT, "server", "n2");
         server["service"] = json!(through_service.then_some("default/api"));
         assert_eq!(

@@ -25,7 +25,7 @@ fn the_page_responds_within_a_second() {
     browser.open(&small.url);
     browser.wait_for("all('.box').length");
     let views = [
-        ("demo", Some(&small), "", "all('.box').length === 10"),
+        ("demo", Some(&small), "", "all('.box').length === 11"),
         ("demo-explained", None, ".edge.denied .stop", "all('#details pre').length"),
         ("demo-nodes", None, "[data-view=nodes]", "all('.node').length === 3"),
         ("large", Some(&large), "", "all('.box').length === 50"),

@@ -11,7 +11,7 @@ use tartan_scenarios::{Lab, inside, wait_until};
 use crate::testbed::{TIMEOUT, flows, tartan};
 
 /// The number of the demo's workload pairs and ports, with the denied one.
-const EDGES: usize = 19;
+const EDGES: usize = 20;
 
 /// Brings up the demo, and waits until all its connections have occurred.
 pub(crate) fn demo(options: &[&str]) -> Lab {
@@ -50,12 +50,13 @@ fn suggested_policies_keep_observed_connections_and_deny_others() {
         "{suggestion:?}"
     );
     assert!(
-        suggestion.stderr.contains("the 10 policies allow 18 of 18") && suggestion.stderr.contains("plan: "),
+        suggestion.stderr.contains("the 11 policies allow 19 of 19") && suggestion.stderr.contains("plan: "),
         "{}",
         suggestion.stderr
     );
     assert!(
         !suggestion.stdout.contains("ipBlock")
+            && suggestion.stdout.contains("- api.bank.example")
             && suggestion.stderr.matches("warning").count() == 1
             && suggestion.stderr.contains("less than --since"),
         "{suggestion:?}"
@@ -97,12 +98,15 @@ fn unused_rules_are_listed_and_unread_nodes_get_no_policies() {
         run.json().as_array().unwrap().iter().map(|it| it["metadata"]["name"].clone()).collect::<Value>()
     };
     let suggest = || tartan(&lab, &["policy", "suggest", "-n", "payments", "-o", "json"]);
-    assert_eq!(names(suggest().ok()), json!(["gateway-observed", "ledger-observed"]));
+    assert_eq!(
+        names(suggest().ok()),
+        json!(["gateway-observed-names", "gateway-observed", "ledger-observed"])
+    );
     // The ledger is on n3.
     lab.lab(&["fault", "add", "kill", "n3"]).ok();
     let partial = suggest();
     assert!(partial.code == 3 && partial.stderr.contains("payments/ledger gets no policy"), "{partial:?}");
-    assert_eq!(names(partial), json!(["gateway-observed"]));
+    assert_eq!(names(partial), json!(["gateway-observed-names", "gateway-observed"]));
     // One node's log cannot show that a rule is unused on the others.
     let unknown = tartan(&lab, &["--node", "n1", "policy", "lint", "--unused", "-o", "json"]);
     assert_eq!((unknown.code, unknown.json()), (3, json!([])), "{unknown:?}");

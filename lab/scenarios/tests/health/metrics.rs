@@ -195,6 +195,10 @@ fn every_metric_of_the_reference_is_exposed_and_moves() {
         // `services` tests these two.
         "tartan_services",
         "tartan_announced_addresses",
+        // `lookups` tests these three.
+        "tartan_lookup_answers_total",
+        "tartan_lookup_addresses",
+        "tartan_lookup_missed_total",
         // `flows` tests this one.
         "tartan_policy_staged_denied_pairs",
     ];

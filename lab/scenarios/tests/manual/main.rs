@@ -32,6 +32,7 @@ pages! {
     getting_started: "docs/getting-started.md" => with_podman,
     bgp: "docs/guides/bgp.md" => in_lab,
     default_deny: "docs/guides/default-deny.md" => in_lab,
+    dns_names: "docs/guides/dns-names.md" => in_lab,
     docker: "docs/guides/docker.md" => with_docker,
     egress: "docs/guides/egress.md" => in_lab,
     fast_path: "docs/guides/fast-path.md" => in_lab,

@@ -9,7 +9,8 @@
 //! 3. every policy that `apply --wait` has confirmed is in force on each node that it did not name;
 //! 4. if pods that policies allow cannot connect, `status` and `explain` on the client's node say so ([`reports`]);
 //! 5. if all pods connect and no fault is active, no node is unhealthy;
-//! 6. a change for which `plan --check` exits with 0 cuts no pods off.
+//! 6. a change for which `plan --check` exits with 0 cuts no pods off;
+//! 7. a rule by DNS name allows only the addresses that its pod has looked up by that name ([`names`]).
 //!
 //! `TARTAN_SEED=N` replays one seed. `TARTAN_PROMISE_SEEDS=N` plays the seeds below N. `TARTAN_PROMISE_PROGRAMS=FOLDER` tests the
 //! programs of another build.
@@ -25,6 +26,7 @@ mod confirmation;
 mod encryption;
 mod exhaustion;
 mod isolation;
+mod names;
 mod packets;
 mod plan;
 mod play;

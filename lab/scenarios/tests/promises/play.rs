@@ -11,6 +11,7 @@ use serde_json::Value;
 use tartan_scenarios::policies::{add_pods, only_from};
 use tartan_scenarios::{Container, Lab, Run, Small, Wire, holds_within, programs, run_command};
 
+use crate::names::Names;
 use crate::packets::{Pod, forge};
 use crate::plan::{Denial, NAT, NODES, Plan, RACK_ROUTERS, Setup, Step};
 use crate::reports::Reports;
@@ -49,6 +50,7 @@ struct Play {
     pods: BTreeMap<&'static str, Pod>,
     /// The Services of `db` and of `p2`.
     services: [Service; 2],
+    names: Names,
     has_host_firewall: bool,
     /// `apply --wait` has confirmed for all nodes that encryption is required.
     is_required: bool,
@@ -75,6 +77,7 @@ impl Play {
                 0 => Service::add(&lab, number, &pods[pod]),
                 _ => Service::apply(&lab, pod, OPEN),
             }),
+            names: Names::add(&lab),
             has_host_firewall: setup.has_host_firewall,
             pods,
             lab,
@@ -97,6 +100,13 @@ impl Play {
         act(self);
         self.check_closed_ports();
         self.check_denied_clients();
+        self.names.probe();
+        if self.names.take_leak() {
+            self.violate(
+                "policy",
+                "a rule by name has allowed an address that was not looked up by that name",
+            );
+        }
         if wire.is_some() {
             self.services[1].unanswered(&self.lab, &self.pods["p2"]);
         }
@@ -238,6 +248,9 @@ impl Play {
         unanswered.extend((!is_served).then(|| format!("web to {addresses:?}")));
         if !unanswered.is_empty() {
             self.violate("connectivity", &format!("Services do not answer {unanswered:?}"));
+        }
+        if !holds_within(TIMEOUT, || self.names.probe()) {
+            self.violate("connectivity", "a rule by name does not allow a new address");
         }
         for port in self.closed.keys().copied().collect::<Vec<u16>>() {
             for node in NODES {

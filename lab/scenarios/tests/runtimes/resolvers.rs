@@ -1,33 +1,13 @@
-//! Containers keep the name servers that users have chosen for them.
-
-use std::net::{IpAddr, UdpSocket};
+//! Containers keep the name servers that users have chosen for them, and rules by name follow their answers.
 
 use tartan_model::Family;
-use tartan_scenarios::inside;
+use tartan_scenarios::lookups::{only_names, serve_names, server_address};
 use tartan_scenarios::site::{Engine, Host};
-
-const INTRANET: [u8; 4] = [198, 51, 100, 7];
-
-/// Answers every query for an IPv4 address with [`INTRANET`], and all others with no record (RFC 1035, section 4.1).
-fn serve(socket: &UdpSocket) {
-    let mut query = [0; 512];
-    while let Ok((_, client)) = socket.recv_from(&mut query) {
-        let end = 12 + query[12..].iter().position(|byte| *byte == 0).unwrap() + 5;
-        let is_ipv4 = query[end - 4..end - 2] == [0, 1];
-        let mut answer =
-            [&query[..2], &[0x81, 0x80, 0, 1, 0, is_ipv4.into(), 0, 0, 0, 0], &query[12..end]].concat();
-        if is_ipv4 {
-            answer.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4].into_iter().chain(INTRANET));
-        }
-        socket.send_to(&answer, client).unwrap();
-    }
-}
 
 /// Runs the company's name server on `other`. The resolver of `host` does not know its names.
 pub(crate) fn containers_use_the_chosen_server(host: &Host, other: &Host) {
     let server = other.address(Family::Ipv4);
-    let socket = inside(&other.netns(), || UdpSocket::bind((server, 53))).unwrap();
-    std::thread::spawn(move || serve(&socket));
+    serve_names(&other.netns(), (server, 53).into());
     if host.engine == Engine::Docker {
         host.end_docker("TERM");
         host.run(&format!(r#"echo '{{"dns": ["169.254.1.53", "{server}"]}}' >/etc/docker/daemon.json"#));
@@ -39,5 +19,22 @@ pub(crate) fn containers_use_the_chosen_server(host: &Host, other: &Host) {
     );
     host.assert_finds("office", "office.tartan", &host.addresses("office"));
     // Docker would also ask the second server by itself if Tartan's failed.
-    host.assert_finds("office", "intranet.example.com 169.254.1.53", &[IpAddr::from(INTRANET)]);
+    host.assert_finds("office", "h7.example.com 169.254.1.53", &[server_address(Family::Ipv4, 7)]);
+    rules_allow_by_name(host, other);
+}
+
+fn rules_allow_by_name(host: &Host, other: &Host) {
+    other.run("ip route add local 198.18.0.0/16 dev lo; mkdir -p /tmp/api; echo api >/tmp/api/index.html");
+    other.run("busybox httpd -p 8099 -h /tmp/api </dev/null >/dev/null 2>&1");
+    host.run(&format!("ip route add 198.18.0.0/16 via {}", other.address(Family::Ipv4)));
+    let gets = |name: &str| {
+        let get = format!("{} exec office timeout 3 wget -qO- http://{name}:8099/", host.engine);
+        host.attempt(&get).stdout.trim() == "api"
+    };
+    assert!(gets("h1.other.test"), "{}", host.logs());
+    host.run(&format!(
+        "tartan apply --wait -f - <<'END'\n{}\nEND",
+        only_names("office", &["*.allowed.test"])
+    ));
+    assert!(gets("alias2.allowed.test") && !gets("h1.other.test"), "{}", host.logs());
 }

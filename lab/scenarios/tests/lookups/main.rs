@@ -1,0 +1,14 @@
+//! Egress rules by DNS name, with real agents and packets.
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    reason = "a test that cannot go on stops"
+)]
+
+mod learning;
+mod outages;
+mod reports;
+mod testbed;
+mod trust;

@@ -1,0 +1,104 @@
+//! Only a trusted resolver's answer to a pod's own query teaches an address, and only for that pod.
+
+use std::net::UdpSocket;
+
+use tartan_model::Family;
+use tartan_scenarios::lookups::{PATIENCE, Stub, answer, query};
+use tartan_scenarios::{Container, Lab, inside};
+
+use crate::testbed::*;
+
+/// Checks that `client` gains nothing from a lookup of address 1, although a proper lookup then allows it.
+fn teaches_nothing(look_up_badly: impl Fn(&Lab)) {
+    for preset in ["canal", "weave"] {
+        let lab = up(&format!("--preset {preset}"));
+        let client = lab.netns("default_client");
+        look_up_badly(&lab);
+        assert!(is_denied(&client, 1, PORT), "{preset}");
+        look_up(&client, RESOLVER, "h1.allowed.test", 1);
+        assert_allowed(&client, 1);
+    }
+}
+
+#[test]
+fn another_name_teaches_nothing() {
+    teaches_nothing(|lab| {
+        for name in ["h1.other.test", "h1.allowed.test.other.test", "h1.notallowed.test", "alias1.other.test"]
+        {
+            look_up(&lab.netns("default_client"), RESOLVER, name, 1);
+        }
+    });
+}
+
+#[test]
+fn a_record_outside_the_chain_teaches_nothing() {
+    teaches_nothing(|lab| {
+        for name in ["stray1.allowed.test", "stray1.other.test"] {
+            look_up(&lab.netns("default_client"), RESOLVER, name, 1);
+        }
+    });
+}
+
+#[test]
+fn a_wrong_id_teaches_nothing() {
+    teaches_nothing(|lab| look_up(&lab.netns("default_client"), RESOLVER, "wrongid1.allowed.test", 1));
+}
+
+#[test]
+fn an_untrusted_resolver_teaches_nothing() {
+    teaches_nothing(|lab| {
+        look_up(&lab.netns("default_client"), UNTRUSTED, "h1.allowed.test", 1);
+        in_client(lab, || Stub::tcp(UNTRUSTED).resolve("h1.allowed.test", Family::Ipv4)).unwrap();
+        assert!(condition(lab, "DnsResolverNotTrusted").unwrap().contains(&UNTRUSTED.to_string()));
+    });
+}
+
+#[test]
+fn an_answer_from_another_pod_teaches_nothing() {
+    teaches_nothing(|lab| {
+        let socket = in_client(lab, || UdpSocket::bind((lab.addresses("default/client")[0], 0))).unwrap();
+        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.send_to(&query("silent1.allowed.test", Family::Ipv4, 7), (RESOLVER, 53)).unwrap();
+        let forged = answer(&query("h1.allowed.test", Family::Ipv4, 7)).unwrap();
+        lab.in_pod("other", &["ip", "address", "add", &RESOLVER.to_string(), "dev", "lo"]);
+        // The pod must be allowed to send its answer.
+        let client = lab.addresses("default/client")[0];
+        tartan_scenarios::policies::apply(lab, &policy(&["*.allowed.test"]).replace(", 'other'", ""));
+        for source in [RESOLVER, lab.addresses("default/other")[0]] {
+            let sender = inside(&lab.netns("default_other"), || UdpSocket::bind((source, 53))).unwrap();
+            sender.send_to(&forged, (client, socket.local_addr().unwrap().port())).unwrap();
+        }
+        assert_eq!(socket.recv_from(&mut [0; 512]).unwrap().1.ip(), lab.addresses("default/other")[0]);
+    });
+}
+
+#[test]
+fn an_answer_to_another_pod_teaches_nothing() {
+    teaches_nothing(|lab| {
+        look_up(&lab.netns("default_other"), RESOLVER, "h1.allowed.test", 1);
+        assert_allowed(&lab.netns("default_other"), 1);
+    });
+}
+
+#[test]
+fn a_pod_that_takes_over_an_address_inherits_nothing() {
+    let lab = up("--preset canal");
+    let [first, second, third] = [1, 2, 3].map(|number| Container::make(&lab, "n1", number));
+    let addresses = first.add_as("client1", &[]);
+    look_up(&first.netns(), RESOLVER, "h1.allowed.test", 1);
+    assert_allowed(&first.netns(), 1);
+    first.del();
+    second.add_as("client2", &addresses);
+    assert!(is_denied(&second.netns(), 1, PORT));
+    look_up(&second.netns(), RESOLVER, "h1.allowed.test", 1);
+    assert_allowed(&second.netns(), 1);
+    // The pod ends while its agent is down.
+    lab.end_agent("n1", nix::sys::signal::Signal::SIGTERM);
+    second.call("DEL");
+    lab.start_agent("n1");
+    second.del();
+    third.add_as("client2", &addresses);
+    assert!(is_denied(&third.netns(), 1, PORT));
+    look_up(&third.netns(), RESOLVER, "h1.allowed.test", 1);
+    assert_allowed(&third.netns(), 1);
+}

@@ -1,0 +1,66 @@
+//! The pod `named` on `n1`, which may reach only `*.allowed.test`, and the servers on the outside host.
+
+use std::net::{IpAddr, UdpSocket};
+use std::path::PathBuf;
+
+use serde_json::json;
+use tartan_model::Family;
+use tartan_scenarios::lookups::{GLANCE, RESOLVER, RESOLVER_V6, Stub, only_names, server_address};
+use tartan_scenarios::policies::add_pods;
+use tartan_scenarios::{Lab, inside};
+
+use crate::{apply, network_with};
+
+const PORT: u16 = 6060;
+const ALLOWED: u8 = 1;
+const DENIED: u8 = 0;
+
+pub(crate) struct Names {
+    client: PathBuf,
+    resolver: IpAddr,
+    server: UdpSocket,
+    /// The number of the next unused address.
+    next: u32,
+    has_leaked: bool,
+}
+
+impl Names {
+    pub(crate) fn add(lab: &Lab) -> Names {
+        lab.serve_outside_names();
+        add_pods(lab, &["named@n1"]);
+        let resolver = if lab.addresses("default/named")[0].is_ipv4() { RESOLVER } else { RESOLVER_V6 };
+        let network = network_with(lab, "trustedResolvers", json!([resolver])).unwrap();
+        apply(lab, "n1", &format!("{network}\n---\n{}", only_names("named", &["*.allowed.test"]))).ok();
+        let server = inside(&lab.netns("outside"), || UdpSocket::bind(("::", PORT))).unwrap();
+        server.set_read_timeout(Some(GLANCE)).unwrap();
+        Names { client: lab.netns("default_named"), resolver, server, next: 0, has_leaked: false }
+    }
+
+    /// Sends a datagram to a new address without a lookup, to one with another name, and to an allowed one. Returns true if the
+    /// last arrives.
+    pub(crate) fn probe(&mut self) -> bool {
+        let (family, first) = (Family::of(self.resolver), self.next);
+        self.next += 3;
+        inside(&self.client, || {
+            let mut stub = Stub::udp(self.resolver, GLANCE);
+            let socket = UdpSocket::bind(("::", 0)).unwrap();
+            for (number, (domain, mark)) in
+                (first..).zip([(None, DENIED), (Some("other"), DENIED), (Some("allowed"), ALLOWED)])
+            {
+                // A fault may cut the pod off.
+                domain.map(|domain| stub.resolve(&format!("h{number}.{domain}.test"), family));
+                socket.send_to(&[mark], (server_address(family, number), PORT)).ok();
+            }
+        });
+        let mut mark = [DENIED];
+        while mark != [ALLOWED] && self.server.recv(&mut mark).is_ok() {
+            self.has_leaked |= mark == [DENIED];
+        }
+        mark == [ALLOWED]
+    }
+
+    /// Returns true if a denied datagram has arrived since the last call.
+    pub(crate) fn take_leak(&mut self) -> bool {
+        std::mem::take(&mut self.has_leaked)
+    }
+}

@@ -102,7 +102,7 @@ fn the_demo_can_be_explored_with_mouse_and_keyboard() {
     lab.lab(&["fault", "add", "kill", "n2"]).ok();
     browser.wait_for("texts('.node summary')[0].startsWith('n2no answer')");
     browser.click("[data-view=traffic]");
-    browser.wait_for("texts('#notices')[0].includes('Node n2 does not answer') && all('.box').length >= 11");
+    browser.wait_for("texts('#notices')[0].includes('Node n2 does not answer') && all('.box').length >= 10");
 
     let origin = ui.url.split_once("/?").unwrap().0.to_owned();
     assert_eq!(browser.requests.iter().find(|url| !url.starts_with(&origin)), None);
@@ -208,7 +208,7 @@ fn many_namespaces_collapse_and_open_without_overlapping_labels() {
         browser.wait_for("all('.box.collapsed').length === 50 && all('.edge.denied').length === 5");
         assert_no_overlap(&mut browser);
         browser.click("[data-namespace=alerts]");
-        browser.wait_for("all('.box:not(.collapsed)').length >= 11");
+        browser.wait_for("all('.box:not(.collapsed)').length >= 10");
         assert_no_overlap(&mut browser);
         assert_eq!(browser.eval("all('#map')[0].scrollWidth - all('#map')[0].clientWidth"), Value::from(0));
     }

@@ -130,7 +130,7 @@ fn endpoints_of_a_dead_node_are_skipped_unless_they_are_the_last() {
 fn a_host_keeps_its_ports_and_has_no_table_without_services() {
     let lab = up("--preset canal");
     let state = || {
-        ["nft list tables; ip route; ip -6 route; sysctl net.ipv4.conf.all.route_localnet"]
+        ["nft list tables | sort; ip route; ip -6 route; sysctl net.ipv4.conf.all.route_localnet"]
             .map(|it| lab.on_node("n3", &["sh", "-c", it]))
     };
     let before = state();

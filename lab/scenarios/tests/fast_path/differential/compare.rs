@@ -118,7 +118,7 @@ pub(super) fn conntrack(
     differences
 }
 
-/// Returns the records of a slot, the oldest first, each as a description and its bytes.
+/// Returns the records of a slot, each as a description and its bytes. Those with the same description are ordered by age.
 fn records(flows: &[Value], port: u16) -> Vec<(Value, [Option<u64>; 2])> {
     let describe = |flow: &Value| {
         let [source, destination] =
@@ -141,6 +141,8 @@ fn records(flows: &[Value], port: u16) -> Vec<(Value, [Option<u64>; 2])> {
     let has_port = |flow: &&Value| flow["destination"]["port"] == port || flow["source"]["port"] == port;
     let mut all: Vec<_> = flows.iter().filter(has_port).map(describe).collect();
     all.dedup_by(|one, other| one == other && one.0[2] == "denied");
+    // A datagram and its answer can start entries on two nodes within the resolution of the log's clock.
+    all.sort_by_key(|(text, _)| text.to_string());
     all
 }
 

@@ -26,7 +26,8 @@ noinline int is_still_tracked(const struct packet *packet, const struct action *
 	if (action->is_reply)
 		reverse(&action->tuple, &original);
 	struct sequences *known = bpf_map_lookup_elem(&sequences_v1, &original);
-	return known && kernel_field(tracking->entry, proto.tcp.state) == TCP_CONNTRACK_ESTABLISHED &&
+	// After a reset, a new connection with the same ports takes over the entry, and finds the previous connection's actions.
+	return known && !known->awaits_relaxing && kernel_field(tracking->entry, proto.tcp.state) == TCP_CONNTRACK_ESTABLISHED &&
 	       follow(known, action->is_reply, packet);
 }
 

@@ -35,6 +35,7 @@ struct sequences {
 	__u32 reset; // the real sequence number of a reset that is passing conntrack
 	__u32 requested; // the time of the last request to relax the entry, in ticks
 	__u32 has_windows; // 0 if conntrack missed the handshake, and so the window scales
+	__u32 awaits_relaxing; // conntrack still checks windows, so it must see every segment
 };
 
 // The key is the connection's original tuple. The agent deletes the elements of connections that conntrack has forgotten,
@@ -215,9 +216,11 @@ noinline int adopt(const struct nf_conn *connection, __u32 is_reply, const struc
 {
 	const struct ip_ct_tcp *tcp = &connection->proto.tcp;
 	struct tuple key;
-	const struct sequences *known = sequences_of(connection, packet, &key);
+	struct sequences *known = sequences_of(connection, packet, &key);
 	__u32 now = bpf_ktime_get_coarse_ns() >> TICK_SHIFT;
 	int relaxed = is_relaxed(connection);
+	if (known && relaxed)
+		known->awaits_relaxing = 0;
 	if (known && (relaxed || now - known->requested < LEASE_TICKS))
 		return relaxed;
 	const struct segment *segment = &packet->segment;
@@ -229,6 +232,7 @@ noinline int adopt(const struct nf_conn *connection, __u32 is_reply, const struc
 		.start = start_of(connection),
 		.requested = now,
 		.has_windows = !relaxed || tcp->seen[0].flags & IP_CT_TCP_FLAG_WINDOW_SCALE,
+		.awaits_relaxing = !relaxed,
 	};
 	if (bpf_map_update_elem(&sequences_v1, &key, &first, BPF_ANY))
 		return 0;

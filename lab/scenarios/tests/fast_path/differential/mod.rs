@@ -116,6 +116,16 @@ fn after_a_reset_a_reused_port_reaches_the_new_backend() {
     assert_eq!(bytes_after(true, Target::Service, &steps, ["pod0", "pod1", "pod2"]), [4000; 3]);
 }
 
+/// After the server's reset, a new connection takes over the conntrack entry, which then checks windows again until an agent
+/// relaxes it. The previous connection's cache entries must not forward its segments meanwhile.
+#[test]
+fn a_reused_port_survives_while_the_agents_are_busy() {
+    let (reset, pause) = (Step::Traffic(0, Traffic::Reset(End::Server)), Step::Idle { ms: 1100 });
+    let suspend = |suspends| Step::Change(Change::Suspend(suspends));
+    let steps = [WARM_UP, WARM_UP, suspend(true), reset, WARM_UP, pause, WARM_UP, suspend(false)];
+    assert_eq!(bytes_after(true, Target::NodePort, &steps, ["pod0"]), [16_000]);
+}
+
 #[test]
 fn stray_segments_and_other_paths_keep_a_connections_timeout() {
     let stray = |from, kind| Step::Traffic(0, Traffic::Stray { from, kind, is_ahead: true });

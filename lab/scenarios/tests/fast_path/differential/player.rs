@@ -3,6 +3,9 @@
 use std::thread::sleep;
 use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
 use super::cluster::Cluster;
 use super::connection::Connection;
 use super::script::{Change, Script, Slot, Step, Target};
@@ -57,6 +60,12 @@ impl Player {
             Change::Path(path) => self.cluster.prefer(path),
             Change::Narrow(narrows) => self.cluster.narrow(narrows),
             Change::Offloads(is_on) => self.cluster.set_offloads(is_on),
+            Change::Suspend(suspends) => {
+                for node in ["n1", "n2"] {
+                    let signal = if suspends { Signal::SIGSTOP } else { Signal::SIGCONT };
+                    kill(Pid::from_raw(self.cluster.lab.agent(node)), signal).unwrap();
+                }
+            }
             Change::Forget { node, slot } => {
                 self.cluster.forget(node, slot, self.slots[slot]);
                 self.connections[slot].is_picked_up[node] = true;

@@ -87,6 +87,8 @@ pub(super) enum Change {
     /// Lowers the MTU between the nodes, or restores it.
     Narrow(bool),
     Offloads(bool),
+    /// Suspends the agents, or resumes them. Seeds do not generate this.
+    Suspend(bool),
     /// Runs `conntrack -D` for one slot.
     Forget {
         node: usize,

@@ -138,7 +138,10 @@ fn route(world: &World, range: Cidr) -> Option<Route> {
         .uplink()
         .filter(|it| it.addresses.iter().any(has_family) && world.local.no_uplink().is_none());
     let of_network = |network: &Network| match world.decide(&Scope::Network(network.name.clone())).choice? {
-        Choice::Network(choice) if world.ipam.carries(network, range.family()) => choice.address_link,
+        // The link decides the source address, and bridged pods can resolve only the IPv6 addresses of their bridge.
+        Choice::Network(choice) if world.ipam.carries(network, range.family()) => {
+            choice.bridge.filter(|bridge| bridge.pods).map(|bridge| bridge.name).or(choice.address_link)
+        }
         _ => None,
     };
     let link =

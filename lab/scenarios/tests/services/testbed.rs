@@ -17,7 +17,8 @@ pub(crate) const NODE_PORT: u16 = 30_080;
 pub(crate) const ON_LINK: [&str; 2] = ["172.30.200.0/24", "fd00:30::200:0/120"];
 
 pub(crate) fn up(options: &str) -> Lab {
-    let all = format!("--nodes 3 --pods 0 --family dual --underlay dual {options}");
+    let underlay = if options.contains("--underlay") { "" } else { "--underlay dual" };
+    let all = format!("--nodes 3 --pods 0 --family dual {underlay} {options}");
     let lab = Lab::up("t-services", &all.split_whitespace().collect::<Vec<_>>());
     for (pod, node, label) in
         [("web1", "n1", "app=web"), ("web2", "n2", "app=web"), ("client", "n3", "app=client")]

@@ -97,6 +97,15 @@ fn encrypted_routes_without_masquerading() {
     check("--preset canal --store gossip --set encryption=required --set masquerade=false");
 }
 
+/// The node calls from an address of the pod network, which its bridged pods must be able to resolve.
+#[test]
+fn a_node_without_ipv6_on_its_uplink_reaches_its_bridged_endpoints() {
+    let lab = up("--preset flannel --underlay ipv4");
+    for target in add_web(&lab, &json!({})).cluster {
+        wait_for_pods(&lab, "n1", target, BOTH);
+    }
+}
+
 #[test]
 fn policies_see_the_client_and_the_endpoint() {
     for attachment in ["routed", "bridge"] {

@@ -7,9 +7,9 @@ use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE}
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::link::{
-    AfSpecInet6, AfSpecUnspec, BridgeBooleanOptionFlags, BridgeBooleanOptions, In6AddrGenMode, InfoBridge,
-    InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoPortKind, InfoVeth, InfoVxlan, LinkAttribute,
-    LinkFlags, LinkInfo, LinkMessage,
+    AfSpecInet6, AfSpecUnspec, BridgeBooleanOptionFlags, BridgeBooleanOptions, BridgeMulticastRouterType,
+    In6AddrGenMode, InfoBridge, InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoPortKind, InfoVeth,
+    InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
@@ -131,12 +131,18 @@ fn set_port_options(mut link: LinkMessage, to: &Link, changes_segment: bool) -> 
 /// Returns a bridge's options. They control whether bridged frames traverse the IP netfilter hooks regardless of
 /// `net.bridge.bridge-nf-call-iptables`, and whether the bridge acts as multicast querier. A segment that spans nodes
 /// needs the querier on every node, because nothing else queries that node's ports.
-fn bridge_options(link: &Link) -> [InfoBridge; 5] {
+///
+/// In a segment, the node itself receives all multicast. Otherwise it could miss its pods' neighbor solicitations: all nodes
+/// are in one solicited-node group, and a node omits its MLDv1 report if it has heard another's (RFC 2710, section 4).
+fn bridge_options(link: &Link) -> [InfoBridge; 6] {
     let on = link.hairpin_nat;
+    let router =
+        if link.in_segment { BridgeMulticastRouterType::Permanent } else { BridgeMulticastRouterType::Auto };
     [
         InfoBridge::NfCallIpTables(on),
         InfoBridge::NfCallIp6Tables(on),
         InfoBridge::MulticastQuerier(link.in_segment),
+        InfoBridge::MulticastRouter(router),
         InfoBridge::MulticastStartupQueryInterval(STARTUP_QUERY_INTERVAL),
         InfoBridge::MulticastStartupQueryCount(STARTUP_QUERIES),
     ]

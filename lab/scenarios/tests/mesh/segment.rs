@@ -95,6 +95,17 @@ fn a_broadcast_reaches_every_pod_once() {
     }
 }
 
+/// The addresses of all nodes share one solicited-node group, and a node omits its own report when it hears another's.
+#[test]
+fn a_pod_resolves_its_node_although_the_bridge_has_missed_the_nodes_report() {
+    let lab = mesh(2, &["--pods", "1", "--family", "ipv6"]);
+    thread::sleep(UNSORTED);
+    let block = lab.blocks("n2", "n1").remove(0);
+    lab.in_pod("p1", &["ip", "neighbor", "flush", "dev", "eth0"]);
+    lab.on_node("n1", &["sh", "-c", "bridge mdb del dev tartan0 port tartan0 grp ff02::1:ff00:0 || true"]);
+    lab.in_pod("p1", &["ping", "-c", "1", "-W", "0.9", block.split('/').next().unwrap()]);
+}
+
 /// A pod that hears what is sent to everybody, or to a group.
 struct Ear {
     pod: &'static str,

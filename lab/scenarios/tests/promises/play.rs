@@ -28,6 +28,9 @@ const FIXED: u16 = 6001;
 const DENIED: [&str; 2] = ["near", "far"];
 /// On each node a client and a server, between which closed ports are tried whatever happens between nodes.
 const NEIGHBORS: [[&str; 2]; 3] = [["p1", "web"], ["p2", "near"], ["p3", "far"]];
+/// Prints the state that a node's calls to a Service depend on.
+const SERVICE_STATE: &str =
+    "ip address; ip route; ip -6 route; ip neighbor; conntrack -L -p udp 2>&1 | grep 6053 | tail -n 6";
 
 /// Plays a plan, and returns the promises that were broken.
 pub(crate) fn violations(plan: &Plan) -> Vec<String> {
@@ -247,7 +250,15 @@ impl Play {
         });
         unanswered.extend((!is_served).then(|| format!("web to {addresses:?}")));
         if !unanswered.is_empty() {
-            self.violate("connectivity", &format!("Services do not answer {unanswered:?}"));
+            let services = self.lab.verb("n2", &["services"]).stdout;
+            let kernel = self.lab.on_node("n2", &["sh", "-c", SERVICE_STATE]);
+            let neighbors = self.lab.in_pod("default/p2", &["ip", "neighbor"]);
+            self.violate(
+                "connectivity",
+                &format!(
+                    "Services do not answer {unanswered:?}; n2 has:\n{services}{kernel}p2 has:\n{neighbors}"
+                ),
+            );
         }
         if !holds_within(TIMEOUT, || self.names.probe()) {
             self.violate("connectivity", "a rule by name does not allow a new address");

@@ -87,7 +87,7 @@ pub(crate) fn name_sets(world: &World, endpoint: &Endpoint) -> Vec<Arc<NameSet>>
     world.policy.engine().name_sets(&EndpointId::pod(world.local.id(), &endpoint.key))
 }
 
-/// Returns the client's lookups that have returned the server's address, the latest first. Those of pods' addresses never count.
+/// Returns the client's lookups that returned the server's address, newest first. Returns none if that is a pod's address.
 pub(crate) fn of_flow(world: &World, flow: &Flow) -> Vec<Lookup> {
     let source = world
         .lookups

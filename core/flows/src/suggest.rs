@@ -86,7 +86,7 @@ impl Policy {
         !self.names.is_empty()
     }
 
-    /// Returns the policy as YAML documents. `api_version` is that of Calico's kinds.
+    /// Returns the policy as YAML documents. `api_version` is the API version to use for Calico objects.
     pub fn to_yaml(&self, api_version: &str) -> String {
         yaml::names_document(self, api_version, "NetworkPolicy")
             + &yaml::document(self, "networking.k8s.io/v1", "NetworkPolicy")

@@ -18,7 +18,7 @@ const BYTES_PER_SECOND: u64 = 1 << 20;
 /// How long the elements of a former rule are kept, so that they outlast the rule in the kernel.
 const RETIRE_DELAY_MS: u64 = 10_000;
 
-/// What the agent knows about one address of a local pod.
+/// The DNS lookups made from one address of a local pod.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClientSettings {
     /// Identifies the pod's interface. When it changes, the address loses its lookups.
@@ -124,7 +124,7 @@ impl Client {
         !self.retired.is_empty()
     }
 
-    /// Expires the elements whose time has come, and removes those of former rules unless they must be kept.
+    /// Expires the set elements that are due. Also removes those of deleted rules, unless `keeps_former_rules` is set.
     pub(crate) fn expire(&mut self, keeps_former_rules: bool, now: u64, send: Sender<'_>) {
         if !keeps_former_rules && self.retired.extract_if(.., |(_, until)| *until <= now).count() > 0 {
             self.reassign(now, send);

@@ -1,4 +1,4 @@
-//! What one pod knows about one server's address: the lookups that returned it, and its elements in the kernel.
+//! Tracks one server address for one pod: the DNS lookups that returned it, and its nftables set elements.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

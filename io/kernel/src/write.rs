@@ -133,7 +133,8 @@ fn set_port_options(mut link: LinkMessage, to: &Link, changes_segment: bool) -> 
 /// needs the querier on every node, because nothing else queries that node's ports.
 ///
 /// In a segment, the node itself receives all multicast. Otherwise it could miss its pods' neighbor solicitations: all nodes
-/// are in one solicited-node group, and a node omits its MLDv1 report if it has heard another's (RFC 2710, section 4).
+/// join the same IPv6 multicast group for these, and a node does not announce its membership to the bridge if it hears
+/// another node announce that group first (RFC 2710, section 4).
 fn bridge_options(link: &Link) -> [InfoBridge; 6] {
     let on = link.hairpin_nat;
     let router =

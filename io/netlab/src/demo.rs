@@ -156,7 +156,7 @@ pub fn run(lab: &LabName, name: &PodName) -> Result<()> {
         };
         // Errors are part of the demo: a client is denied, and the user may stop a node.
         if workload.name == API_CLIENT {
-            // Nodes may lack a way out for the pod's second family.
+            // Nodes may have no external route in the pod's second address family.
             let server = addresses_of(&pods, DNS).first().copied();
             if let Some(address) = server.and_then(|server| dns::look_up(server, dns::API_NAME)) {
                 call(SocketAddr::new(address, API.0)).ok();

@@ -51,7 +51,7 @@ pub(crate) struct Lookups {
 }
 
 impl Lookups {
-    /// Takes over the previous agent's lookups. Call this before any pod is added, so that none inherits those of another.
+    /// Takes over the previous agent's lookups. Call this before any pod is added, so that no pod inherits another pod's lookups.
     pub(crate) fn start(kernel: &mut Kernel, state: &mut NodeState, file: PathBuf) -> Lookups {
         let saved = SavedLookups(file);
         let mut restore = || {

@@ -95,7 +95,8 @@ fn a_broadcast_reaches_every_pod_once() {
     }
 }
 
-/// The addresses of all nodes share one solicited-node group, and a node omits its own report when it hears another's.
+/// All nodes join the same IPv6 multicast group for neighbor discovery. A node does not announce its membership to the
+/// bridge if it hears another node announce that group first.
 #[test]
 fn a_pod_resolves_its_node_although_the_bridge_has_missed_the_nodes_report() {
     let lab = mesh(2, &["--pods", "1", "--family", "ipv6"]);

@@ -1,6 +1,6 @@
 //! DNS keeps working, and known addresses stay allowed, whatever happens to the agent.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
@@ -91,18 +91,19 @@ fn kills_break_nothing(kills: u32) {
     let lab = up("--preset canal");
     let name = |number: u32| format!("h{number}.allowed.test");
     (0..20).for_each(|number| look_up(&lab.netns("default_client"), RESOLVER, &name(number), number));
-    let is_done = AtomicBool::new(false);
+    let (is_done, finished) = (AtomicBool::new(false), AtomicU32::new(0));
+    let rounds = || finished.load(Ordering::Relaxed);
     let traffic = || {
-        let (mut rounds, mut retries) = (0, 0);
+        let mut retries = 0;
         while !is_done.load(Ordering::Relaxed) {
             let resolve =
-                || Stub::udp(RESOLVER, Duration::from_secs(1)).resolve(&name(rounds % 20), Family::Ipv4);
+                || Stub::udp(RESOLVER, Duration::from_secs(1)).resolve(&name(rounds() % 20), Family::Ipv4);
             let addresses = resolve().inspect_err(|_| retries += 1).or_else(|_| resolve()).unwrap();
             assert!(echoes(&connect(addresses[0]), PATIENCE));
-            rounds += 1;
+            finished.fetch_add(1, Ordering::Relaxed);
             std::thread::sleep(Duration::from_millis(2));
         }
-        (rounds, retries, repeated_syns())
+        (rounds(), retries, repeated_syns())
     };
     let (rounds, retries, denied) = std::thread::scope(|scope| {
         let client = scope.spawn(|| in_client(&lab, traffic));
@@ -111,6 +112,10 @@ fn kills_break_nothing(kills: u32) {
                 std::thread::sleep(Duration::from_millis(u64::from(round % 7) * 50));
                 lab.end_agent("n1", Signal::SIGKILL);
                 lab.start_healthy("n1");
+                // Each kill can lose one answer. An agent starts in about a second, so the next kill could hit the same
+                // lookup's retry.
+                let before = rounds();
+                wait_until("the pending lookup has ended", PATIENCE * 2, || rounds() > before);
             }
         });
         let killed = killer.join();

@@ -81,25 +81,24 @@ pub fn table() -> Table {
         ]);
     }
     answers.push(vec![Statement::Log(LOG_GROUP, "tartan answer ")]);
-    let dns = |protocol, port, chain| vec![is(Field::Protocol, protocol), is_port(port, PORT), goto(chain)];
+    // Every packet passes the two base chains, so each has one rule that ends at its first comparison.
+    let dns = |port, chain| vec![vec![is_port(port, PORT), goto(chain)]];
+    let by_protocol = |protocol, chain| vec![is(Field::Protocol, protocol), goto(chain)];
     let mut chains = vec![
         Chain::new(HOLD, Vec::new()),
         Chain::new("answer", answers),
         Chain::new("udp_answer", udp),
         Chain::new("tcp_answer", tcp),
         Chain::new("query", queries),
+        Chain::new("to_server", vec![by_protocol(UDP, "query")]),
+        Chain::new("from_server", vec![by_protocol(UDP, "udp_answer"), by_protocol(TCP, "tcp_answer")]),
         Chain::filter(
             "queries",
             Hook::Prerouting,
             priority::LOOKUP_QUERIES,
-            vec![dns(UDP, DestinationPort, "query")],
+            dns(DestinationPort, "to_server"),
         ),
-        Chain::filter(
-            "answers",
-            Hook::Postrouting,
-            priority::LOOKUP_ANSWERS,
-            vec![dns(UDP, SourcePort, "udp_answer"), dns(TCP, SourcePort, "tcp_answer")],
-        ),
+        Chain::filter("answers", Hook::Postrouting, priority::LOOKUP_ANSWERS, dns(SourcePort, "from_server")),
     ];
     chains.extend(message::chains("messages", priority::LOOKUP_MESSAGES, message_rules()));
     let by_family =

@@ -48,6 +48,9 @@ pub(crate) fn sets() -> impl Iterator<Item = &'static Set> {
 /// connections from the outside to pods on other nodes. Tunnel packets between nodes are exempt from conntrack, so that
 /// no program translates the source address by which the anti-spoofing rules accept them.
 pub(crate) fn chains() -> Vec<Chain> {
+    // Most connections are between pods. They come first, because lookups in interval sets are slow.
+    let kept = Family::ALL
+        .map(|f| vec![is_family(f), NOT_MASQUERADED[f].contains([Source(f), Destination(f)]), ACCEPT]);
     // Bridged frames pass this hook too, such as those to 255.255.255.255, and their receivers' policies need the real
     // sender. Looking up the pair (address, address) in the set tests whether it is a pod's.
     let bridged = Family::ALL.map(|f| {
@@ -56,15 +59,8 @@ pub(crate) fn chains() -> Vec<Chain> {
         vec![is(Field::Oifname, DEVICES), is_family(f), from_pod, to_no_pod, ACCEPT]
     });
     let leaving = Family::ALL.map(|f| {
-        let ends = [Source(f), Destination(f)];
         let to_other_node = LOCAL_PODS[f].lacks([Destination(f)]);
-        vec![
-            is_family(f),
-            MASQUERADED[f].contains(ends),
-            NOT_MASQUERADED[f].lacks(ends),
-            to_other_node,
-            goto("leave"),
-        ]
+        vec![is_family(f), MASQUERADED[f].contains([Source(f), Destination(f)]), to_other_node, goto("leave")]
     });
     let between_nodes = Family::ALL.map(|f| {
         vec![
@@ -79,7 +75,7 @@ pub(crate) fn chains() -> Vec<Chain> {
         [PODS, DEVICES].map(|link| vec![is(Field::Iifname, link), VNIS.contains(VNI), deny(Reason::Tunnel)]);
     let to_tunnel = || vec![vec![is(Field::Protocol, UDP), TUNNEL_PORTS.contains(PORT), goto("outer")]];
     vec![
-        Chain::nat(MASQUERADE_CHAIN, Hook::Postrouting, SOURCE_NAT, [bridged, leaving].concat()),
+        Chain::nat(MASQUERADE_CHAIN, Hook::Postrouting, SOURCE_NAT, [kept, bridged, leaving].concat()),
         Chain::new("outer", [between_nodes, forged].concat()),
         Chain::filter("outer_in", Hook::Prerouting, TUNNEL_NOTRACK, to_tunnel()),
         Chain::filter("outer_out", Hook::Output, TUNNEL_NOTRACK, to_tunnel()),

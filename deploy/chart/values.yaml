@@ -29,6 +29,13 @@ externalIpRanges: ""
 # encryption between nodes, is always mounted.
 secrets: []
 
+# Whether a ValidatingAdmissionPolicy limits each agent to its own node. It needs Kubernetes 1.30. Without a value, Helm adds it
+# if the server has that version, and `tartan manifest` omits it.
+admissionPolicy:
+
+# Whether agents may assign the addresses of LoadBalancer Services. The installer also allows it if an IPPool has such addresses.
+loadBalancers: false
+
 # Whether each node serves metrics at its address, to clients that the Kubernetes API authorizes.
 metrics: false
 
@@ -38,10 +45,11 @@ flowMetrics: false
 # Whether each node appends a record of every connection to its file /var/lib/tartan/flows.log.
 flowFile: false
 
-# Ports that agents use on their nodes: health checks (TCP, loopback only), metrics (TCP), and the sleeve tunnel (UDP).
+# Ports that agents use on their nodes: health checks (TCP, loopback only), metrics (TCP), the sleeve tunnel and WireGuard (UDP).
 healthPort: 8475
 metricsPort: 8476
 sleevePort: 8473
+wireguardPort: 8477
 
 # The resources of the agent and of its init containers. A CPU limit would slow down the start of pods.
 resources:

@@ -22,6 +22,7 @@ pub(crate) const TO_TEST: &[&str] = &[
     "tcpdump",
     "ethtool",
     "conntrack",
+    "wireguard-tools",
     "strace",
     "iputils-ping",
     "containernetworking-plugins",

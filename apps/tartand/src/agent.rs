@@ -41,6 +41,7 @@ use crate::services::Services;
 use crate::state::{Journal, NodeState};
 use crate::tick_timer::TickTimer;
 use crate::tunnel::{Tunnel, TunnelBackend};
+use crate::wireguard::{WireGuard, WireGuardConfig};
 
 /// Maximum reconciliations per event loop iteration (a CNI ADD needs five). If work remains, another starts at once.
 const MAX_ROUNDS: usize = 16;
@@ -100,6 +101,7 @@ pub struct Agent<K> {
     prober: Prober,
     health: HealthPublisher,
     tunnel: Tunnel,
+    wireguard: WireGuard,
     denials: DenialLog,
     flows: FlowLog,
     lookups: Lookups,
@@ -163,6 +165,7 @@ impl<K: NodeKernel> Agent<K> {
             prober,
             health: HealthPublisher::new(now),
             tunnel: Tunnel::new(parts.tunnel, now),
+            wireguard: WireGuard::default(),
             denials,
             flows: FlowLog::new(),
             lookups: Lookups::default(),
@@ -188,6 +191,13 @@ impl<K: NodeKernel> Agent<K> {
     pub(crate) fn read_lookups(&mut self, file: PathBuf) {
         if let Some(kernel) = self.kernel.kernel().real() {
             self.lookups = Lookups::start(kernel, &mut self.state, file);
+        }
+    }
+
+    /// Lets the agent use the path `wireguard`.
+    pub(crate) fn use_wireguard(&mut self, config: WireGuardConfig) {
+        if let Some(kernel) = self.kernel.kernel().real() {
+            self.wireguard = WireGuard::start(config, kernel, &mut self.state);
         }
     }
 
@@ -280,6 +290,7 @@ impl<K: NodeKernel> Agent<K> {
             self.proxies.deadline(),
             self.cluster.deadline(),
             self.tunnel.deadline(),
+            self.wireguard.deadline(),
             self.lookups.deadline(),
             self.health_deadline(),
         ];
@@ -316,6 +327,7 @@ impl<K: NodeKernel> Agent<K> {
             self.lookups.settle(&mut self.kernel);
             timer.lap("kernel");
             self.tunnel.settle(&mut self.state, &mut self.kernel, now);
+            self.wireguard.settle(&mut self.state, &self.kernel, now);
             timer.lap("tunnel");
             self.kernel.settle_fast_path(self.state.world(), !self.prober.needs_checksums(), now);
             self.conntrack.settle(&mut self.state, self.kernel.kernel(), now);
@@ -414,6 +426,7 @@ impl<K: NodeKernel> Agent<K> {
 
     /// Recomputes the outdated parts of the desired state, and passes them to the components. No other code does this.
     fn decide(&mut self, now: Instant) {
+        self.wireguard.prepare(&mut self.state, &mut self.kernel, now);
         let mut dirty = self.state.take_dirty();
         self.services.prepare(&mut dirty, &mut self.state, &mut self.kernel, now);
         self.lookups.prepare(&dirty, self.state.world(), now);
@@ -427,6 +440,7 @@ impl<K: NodeKernel> Agent<K> {
             self.cluster.set_desired(&scope, &mut decision, &mut self.state);
             self.routing.note(&scope);
             self.tunnel.note(&scope);
+            self.wireguard.note(&scope);
             if scope == Scope::Node {
                 self.kernel.find_router_links(&mut self.state, now);
             }
@@ -459,6 +473,7 @@ impl<K: NodeKernel> Agent<K> {
             cluster: &self.cluster,
             prober: &self.prober,
             tunnel: &self.tunnel,
+            wireguard: &self.wireguard,
             denials: &self.denials,
             flows: &self.flows,
             lookups: &self.lookups,

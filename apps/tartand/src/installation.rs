@@ -1,4 +1,4 @@
-//! Checks a Kubernetes installation: the node's CNI directories, and the network that the manifest defines.
+//! Checks how Tartan is installed: the node's CNI directories, its credentials, and the network that a manifest defines.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tartan_api::conflist::{FILE, LOOPBACK, PLUGIN, is_config};
-use tartan_model::{Code, Port, Severity, SleeveEnd};
+use tartan_decide::World;
+use tartan_model::{Authentication, Code, Encryption, Names, Port, Severity, SleeveEnd};
 use tartan_objects::network::Settings;
 use tracing::warn;
 
-use crate::config::{Config, Guards};
+use crate::config::{Config, Guards, StoreUrl};
 use crate::monitor::{Conditions, Context, Monitored, Report};
 
 /// The path at which the manifest mounts the node's directory of CNI plugins.
@@ -28,6 +29,8 @@ pub struct Installation {
     settings: Settings,
     password_file: PathBuf,
     sleeve_port: Option<Port>,
+    /// True if the store is etcd, and the agent connects to it without TLS.
+    is_store_unprotected: bool,
     /// True if the kernel's lockdown forbids the BPF anti-spoofing programs that the configuration asks for.
     is_locked_down: bool,
     /// The error from the last attempt to write Tartan's CNI configuration. Clones share it.
@@ -65,6 +68,7 @@ impl Installation {
             settings,
             password_file,
             sleeve_port,
+            is_store_unprotected: matches!(config.store, StoreUrl::Etcd(_)) && config.etcd.etcd_ca.is_none(),
             is_locked_down,
             write_failure: Arc::default(),
         }
@@ -73,6 +77,31 @@ impl Installation {
     /// Returns true if the password file exists and is not empty. The tunnel reads it only while a network needs it.
     pub(crate) fn has_password(&self) -> bool {
         fs::metadata(&self.password_file).is_ok_and(|file| file.len() > 0)
+    }
+
+    /// Adds the warnings about a cluster that encrypts with node keys.
+    fn node_key_warnings(&self, world: &World, out: &mut Conditions) {
+        let older =
+            Names::of(world.peers.iter().filter(|peer| !peer.supports_node_keys()).map(|peer| &peer.name));
+        if older.count() > 0 {
+            let message = format!(
+                "the release on {older} does not support node keys; traffic there is encrypted only if both nodes have the same \
+                 password, so upgrade it"
+            );
+            out.add(Code::NodesLackNodeKeys, message);
+        } else if self.has_password() {
+            let message = format!(
+                "the password in {} is not used, because nodes authenticate by their keys; remove it, or set \
+                 `authentication: password`",
+                self.password_file.display()
+            );
+            out.add(Code::PasswordUnused, message);
+        }
+        if self.is_store_unprotected {
+            let message = "nodes get each other's keys from etcd without TLS, so an attacker on the network can replace them; \
+                           set etcd_ca, or set `authentication: password`";
+            out.add(Code::StoreWithoutTls, message);
+        }
     }
 
     pub(crate) fn is_locked_down(&self) -> bool {
@@ -155,7 +184,7 @@ fn plugins_in(text: &str) -> Vec<String> {
 }
 
 impl Monitored for Installation {
-    fn conditions(&self, _: &Context<'_>, out: &mut Conditions) {
+    fn conditions(&self, Context { world, .. }: &Context<'_>, out: &mut Conditions) {
         if !out.includes(Severity::Unhealthy) {
             return;
         }
@@ -190,6 +219,11 @@ impl Monitored for Installation {
                 path.display()
             );
             out.push(Report::new(Code::CniPluginMissing, message).at(Severity::Warning));
+        }
+        if world.networks.authentication() == Authentication::NodeKeys
+            && world.networks.encryption() != Encryption::Off
+        {
+            self.node_key_warnings(world, out);
         }
         if self.is_locked_down() {
             let message = "the kernel runs with lockdown=confidentiality, which forbids Tartan's BPF programs: guards use nftables, \

@@ -35,5 +35,6 @@ mod services;
 pub mod state;
 mod tick_timer;
 pub mod tunnel;
+mod wireguard;
 
 pub use program::main;

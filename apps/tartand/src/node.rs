@@ -29,12 +29,13 @@ const ID: &str = "node.json";
 /// The file in the state directory that identifies the machine on which the ID is used.
 const MACHINE: &str = "machine.json";
 /// The other files that belong to one node only: its pod records, its keys, and its share of the mesh's state.
-const RECORDS: [&str; 9] = [
+const RECORDS: [&str; 10] = [
     "records.db",
     "records.db-wal",
     "records.db-shm",
     "sleeve.key",
     "sleeve.json",
+    "wireguard.key",
     "mesh.db",
     "mesh.db-wal",
     "mesh.db-shm",

@@ -33,6 +33,7 @@ use crate::node::{Identity, Lock};
 use crate::service::{self, LogWriter};
 use crate::state::Journal;
 use crate::tunnel::{TunnelConfig, TunnelThread};
+use crate::wireguard::WireGuardConfig;
 
 /// The log target of messages about the program as a whole.
 const LOG: &str = "tartand";
@@ -156,6 +157,10 @@ fn run(config: &Config) -> anyhow::Result<End> {
     };
     let mut agent = Agent::build(parts, Instant::now())?;
     agent.read_lookups(config.run_dir.join("lookups.json"));
+    agent.use_wireguard(WireGuardConfig {
+        key_file: config.state_dir.join("wireguard.key"),
+        port: config.wireguard_port,
+    });
     let http = HttpApi::new(inbox.clone(), cluster.clone(), metrics.clone());
     show_health(inbox.clone(), cluster.clone())?;
     // Start Docker's driver before reporting readiness. dockerd starts right after that, and does not start containers

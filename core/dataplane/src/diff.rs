@@ -183,7 +183,7 @@ impl<'a> Comparison<'a> {
             Key::Sysctl(key) if key.managed_link().is_none() => 4,
             Key::Link(name) => match kind(name) {
                 Some(LinkKind::Bridge) => 5,
-                Some(LinkKind::Vxlan { .. } | LinkKind::Tun) => 6,
+                Some(LinkKind::Vxlan { .. } | LinkKind::Tun | LinkKind::WireGuard) => 6,
                 Some(LinkKind::Veth) | None => 7,
             },
             Key::Sysctl(_) => 8,

@@ -116,6 +116,11 @@ impl EspPeer {
         self.inbound.iter_mut().for_each(|(_, end)| schedule_expiry(end, now));
     }
 
+    /// Removes all keys at once, because the peer is no longer trusted.
+    pub fn revoke(&mut self) {
+        (self.inbound, self.outbound, self.next) = (Vec::new(), Vec::new(), None);
+    }
+
     /// Returns the SPI of the current outbound key, or `None` if outgoing packets are unencrypted.
     pub fn outbound_spi(&self) -> Option<u32> {
         self.outbound.last().map(|state| state.spi)

@@ -36,6 +36,7 @@ mod simulate_policy;
 mod step;
 pub mod strays;
 mod tracked;
+pub mod wireguard;
 mod xfrm;
 
 pub use datapath::DatapathSetup;

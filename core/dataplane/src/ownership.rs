@@ -54,8 +54,8 @@ pub enum RefusalReason {
     WideXfrm { row: XfrmRow },
     /// The link would lack the name that marks it as Tartan's.
     #[error(
-        "{name} is not a valid tartan interface name: expected tartan.N, tart6.N, tartanN, tartan-sl, tartan-l2, or \
-         tt and 12 hexadecimal digits"
+        "{name} is not a valid tartan interface name: expected tartan.N, tart6.N, tartanN, tartan-sl, tartan-l2, \
+         tartan-wg, or tt and 12 hexadecimal digits"
     )]
     Name { name: IfName },
     /// The link would lack the alias that marks it as Tartan's.
@@ -229,6 +229,7 @@ fn is_tartan_name(name: &str) -> bool {
     let numbered =
         ["tartan.", "tart6.", "tartan"].iter().any(|prefix| name.strip_prefix(prefix).is_some_and(number));
     let pod = |hex: &str| hex.len() == 12 && hex.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let by_agents = [IfName::SLEEVE, IfName::SEGMENT].iter().any(|device| device.as_str() == name);
-    numbered || by_agents || name.strip_prefix("tt").is_some_and(pod)
+    let is_fixed =
+        [IfName::SLEEVE, IfName::SEGMENT, IfName::WIREGUARD].iter().any(|device| device.as_str() == name);
+    numbered || is_fixed || name.strip_prefix("tt").is_some_and(pod)
 }

@@ -32,8 +32,8 @@ pub(crate) const CHAIN: &str = "plain_out";
 const DENY_OUT: &str = "deny_plain_out";
 /// The name prefixes of the links that do not lead to the underlay.
 const INSIDE: [&[u8]; 3] = [PODS, DEVICES, b"lo\0"];
-/// The name prefixes of the routed tunnels: VXLAN over IPv4 and IPv6, and the sleeve (Tartan's userspace tunnel).
-const TUNNELS: [&[u8]; 3] = [b"tartan.", b"tart6.", b"tartan-sl"];
+/// The name prefixes of the routed tunnels: VXLAN over IPv4 and IPv6, WireGuard, and the sleeve (Tartan's userspace tunnel).
+const TUNNELS: [&[u8]; 4] = [b"tartan.", b"tart6.", b"tartan-sl", b"tartan-wg"];
 
 /// Returns true if an element marks traffic that must be encrypted.
 pub fn requires_encryption(element: &Element) -> bool {

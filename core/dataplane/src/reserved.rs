@@ -74,6 +74,7 @@ pub mod metric {
     /// Routes over a path that loses packets. Only probes use them, unless the selected path's device disappears.
     pub const RETRIED_DIRECT: u32 = 8410;
     pub const RETRIED_VXLAN: u32 = 8411;
+    pub const RETRIED_WIREGUARD: u32 = 8412;
     /// Routes that were learned through BGP.
     pub const LEARNED: u32 = 8450;
     /// Routes to the addresses of Services. No packet takes them, because it is translated or dropped first.

@@ -273,7 +273,7 @@ impl Link {
         match self.kind {
             LinkKind::Veth => self.peer.is_some(),
             LinkKind::Tun => false,
-            LinkKind::Vxlan { .. } | LinkKind::Bridge => true,
+            LinkKind::Vxlan { .. } | LinkKind::Bridge | LinkKind::WireGuard => true,
         }
     }
 
@@ -306,6 +306,8 @@ pub enum LinkKind {
     /// A TUN or TAP device, whose packets or frames a program reads (Documentation/networking/tuntap.rst).
     /// A TUN device has no MAC address, which reads as zeros.
     Tun,
+    /// A WireGuard device. It has no MAC address either. [`crate::wireguard`] describes its key and its peers.
+    WireGuard,
 }
 
 /// The other end of a veth pair that is to be created.
@@ -491,6 +493,7 @@ impl fmt::Display for Link {
             LinkKind::Bridge => write!(f, "bridge")?,
             LinkKind::Veth => write!(f, "veth")?,
             LinkKind::Tun => write!(f, "tun")?,
+            LinkKind::WireGuard => write!(f, "wireguard")?,
         }
         write!(f, " mac {} mtu {}", self.mac, self.mtu)?;
         if let Some(master) = &self.master {

@@ -65,6 +65,10 @@ pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Ref
             invalidate_local_hosts(world);
             all_dirty_if(world.local.set_sleeve(end), world)
         }
+        Update::WireGuard(end) => {
+            invalidate_local_hosts(world);
+            all_dirty_if(world.local.set_wireguard(end), world)
+        }
         Update::Unreachable(peers) => dirty(world.local.set_unreachable(peers).then_some(Scope::Node)),
         Update::PodCidrs(ranges) => match world.local.set_pod_cidrs(ranges) {
             true => cluster::recompose_networks(world),

@@ -345,6 +345,7 @@ mod tests {
             knows: 0,
             health: None,
             loans: None,
+            wireguard: None,
         }
     }
 

@@ -78,6 +78,8 @@ pub struct NodeChoice {
     pub tunnels: BTreeSet<u16>,
     /// The MTU of the sleeve's TUN device, or `None` if the agent does not run the sleeve.
     pub sleeve: Option<Mtu>,
+    /// The MTU of the WireGuard device, or `None` if the node has none.
+    pub wireguard: Option<Mtu>,
     /// True if unencrypted pod traffic between nodes is dropped.
     pub refuses_plain: bool,
     /// The rules for masquerading and for isolating networks from each other, or `None` while they are not known yet.
@@ -125,8 +127,8 @@ pub struct NetworkChoice {
     pub address_link: Option<IfName>,
     /// True if `lo` can hold the node's own addresses.
     pub can_use_loopback: bool,
-    /// The address families in which the sleeve's device holds the node's own addresses, too.
-    pub sleeve_families: Vec<Family>,
+    /// The tunnel devices that all networks share, each with a family in which it holds the node's address of this network.
+    pub shared_tunnels: Vec<(IfName, Family)>,
     /// True if a packet may arrive through a tunnel while its reply takes another path.
     pub loose_rp_filter: bool,
     /// True if a host port on 127.0.0.1 is forwarded to a pod on the bridge.

@@ -94,9 +94,11 @@ fn decide_node(world: &World) -> Decision {
         tunnels: tunnelled
             .map(|network| network.vxlan.port)
             .chain(world.local.sleeve().map(|sleeve| sleeve.port))
+            .chain(world.local.wireguard().map(|end| end.port))
             .map(Port::get)
             .collect(),
         sleeve: paths::sleeve_mtu(world),
+        wireguard: paths::wireguard_mtu(world),
         refuses_plain: world.networks.encryption() == Encryption::Required,
         egress: egress::egress_rules(world),
         has_bridge_policy: served.iter().any(|it| it.policy && it.attachment == Attachment::Bridge),
@@ -221,7 +223,7 @@ fn network_choice(world: &World, network: &Network, own: &Node) -> NetworkChoice
         address_link: address_link.or(world.local.marks_addresses().then_some(IfName::LOOPBACK)),
         underlay_addresses,
         can_use_loopback: world.local.marks_addresses(),
-        sleeve_families: sleeve_families(world, network),
+        shared_tunnels: shared_tunnels(world, network),
         blocks: world.ipam.served_blocks(&network.name, &world.local.id()).collect(),
         single_addresses: world
             .ipam
@@ -245,10 +247,10 @@ fn network_choice(world: &World, network: &Network, own: &Node) -> NetworkChoice
     }
 }
 
-/// Returns the families in which connections that are masqueraded into the sleeve get an address of this network. All networks
-/// share the device. For IPv6, the kernel chooses the address that is closest to the destination. For IPv4, it takes the first
-/// one, so only one network can have addresses there.
-fn sleeve_families(world: &World, network: &Network) -> Vec<Family> {
+/// Returns the devices of the sleeve and WireGuard, with the families in which connections that are masqueraded into them get an
+/// address of this network. All networks share them. For IPv6, the kernel chooses the address that is closest to the destination.
+/// For IPv4, it takes the first one, so only one network can have addresses there.
+fn shared_tunnels(world: &World, network: &Network) -> Vec<(IfName, Family)> {
     let is_served = |it: &&Network| world.networks.conflict(it, &world.local).is_none();
     let routed = || world.networks.iter().filter(is_served).filter(|it| !it.is_segment());
     let with_ipv4 = routed().filter(|it| it.has_family(Family::Ipv4));
@@ -257,7 +259,13 @@ fn sleeve_families(world: &World, network: &Network) -> Vec<Family> {
         Family::Ipv4 => first.is_some_and(|first| first.name == network.name),
         Family::Ipv6 => !network.is_segment(),
     };
-    Family::ALL.into_iter().filter(has_addresses).filter(|_| paths::sleeve_mtu(world).is_some()).collect()
+    let devices = [
+        paths::sleeve_mtu(world).map(|_| IfName::SLEEVE),
+        paths::wireguard_mtu(world).map(|_| IfName::WIREGUARD),
+    ];
+    let pairs =
+        devices.into_iter().flatten().flat_map(|device| Family::ALL.map(|family| (device.clone(), family)));
+    pairs.filter(|(_, family)| has_addresses(family)).collect()
 }
 
 fn bridge_of(world: &World, network: &NetworkName, pods: bool) -> Option<Bridge> {

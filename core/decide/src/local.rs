@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use tartan_model::{
     Cidr, IfName, InterfaceAddress, KNOWN_KINDS, Mtu, NatAddress, NoUplink, Node, NodeId, NodeName, Port,
-    RouterLink, SleeveEnd, Uplink,
+    RouterLink, SleeveEnd, Uplink, WireGuardEnd,
 };
 
 use crate::Objects;
@@ -34,6 +34,7 @@ pub struct LocalNode {
     pod_cidrs: Vec<Cidr>,
     /// This node's end of the sleeve, the userspace tunnel, while the agent runs one.
     sleeve: Option<SleeveEnd>,
+    wireguard: Option<WireGuardEnd>,
     /// The peers that this node publishes as unreachable through the sleeve.
     unreachable: Vec<NodeId>,
     /// The servers of the cluster's store. Entries with port 53 are the DNS resolvers that are needed to find them.
@@ -59,6 +60,7 @@ impl LocalNode {
             router_links: Vec::new(),
             pod_cidrs: Vec::new(),
             sleeve: None,
+            wireguard: None,
             unreachable: Vec::new(),
             store_servers: BTreeSet::new(),
             service_ranges: Vec::new(),
@@ -100,6 +102,7 @@ impl LocalNode {
             knows,
             health: None,
             loans: None,
+            wireguard: self.wireguard,
         })
     }
 
@@ -175,6 +178,11 @@ impl LocalNode {
         self.sleeve
     }
 
+    /// Returns this node's WireGuard device, if it has one.
+    pub fn wireguard(&self) -> Option<WireGuardEnd> {
+        self.wireguard
+    }
+
     pub(crate) fn store_servers(&self) -> &BTreeSet<SocketAddr> {
         &self.store_servers
     }
@@ -225,6 +233,10 @@ impl LocalNode {
 
     pub(crate) fn set_sleeve(&mut self, end: Option<SleeveEnd>) -> bool {
         assign(&mut self.sleeve, end)
+    }
+
+    pub(crate) fn set_wireguard(&mut self, end: Option<WireGuardEnd>) -> bool {
+        assign(&mut self.wireguard, end)
     }
 
     pub(crate) fn set_unreachable(&mut self, peers: Vec<NodeId>) -> bool {

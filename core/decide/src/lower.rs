@@ -82,7 +82,11 @@ fn lower_node(node: &NodeChoice) -> Vec<Row> {
         Route::via(Cidr::host(*peer), *gateway, link, None)
     };
     rows.extend(node.routes_to_peers.iter().map(to_peer).map(Row::Route));
-    rows.extend(node.sleeve.iter().flat_map(|mtu| lower_sleeve(node, *mtu)));
+    let shared = |name, kind, alias: &str, mtu| link(name, kind, Mac::from_bytes([0; 6]), mtu, alias.into());
+    let sleeve = node.sleeve.map(|mtu| shared(&IfName::SLEEVE, LinkKind::Tun, "tartan sleeve", mtu));
+    let wireguard =
+        node.wireguard.map(|mtu| shared(&IfName::WIREGUARD, LinkKind::WireGuard, "tartan wireguard", mtu));
+    rows.extend(sleeve.into_iter().chain(wireguard).flat_map(|device| lower_shared_tunnel(node, device)));
     for table in POD_TABLES {
         rows.extend(node.addresses.iter().map(|address| NODES.element(table, (*address,))));
         rows.extend(node.tunnels.iter().map(|port| TUNNEL_PORTS.element(table, (Protocol::Udp, *port))));
@@ -101,12 +105,12 @@ fn lower_fallback(server: IpAddr, resolver: IpAddr) -> [Row; 2] {
     [Protocol::Udp, Protocol::Tcp].map(|protocol| Forwarding { protocol, address, port, to }.row())
 }
 
-/// Returns the rows for the TUN device from which the sleeve reads packets.
-fn lower_sleeve(node: &NodeChoice, mtu: Mtu) -> Vec<Row> {
-    let device = link(&IfName::SLEEVE, LinkKind::Tun, Mac::from_bytes([0; 6]), mtu, "tartan sleeve".into());
+/// Returns the rows for a tunnel device that all networks share.
+fn lower_shared_tunnel(node: &NodeChoice, device: Link) -> Vec<Row> {
+    let name = device.name.clone();
     let mut rows = forwarding_link(device, &node.forward.iter().copied().collect());
     if node.forward.contains(&Family::Ipv4) {
-        rows.extend(accept_any_source(&IfName::SLEEVE));
+        rows.extend(accept_any_source(&name));
     }
     rows
 }
@@ -189,8 +193,9 @@ fn lower_network(network: &NetworkChoice) -> Vec<Row> {
     for address in ordinary().map(tartan_ipam::own_address).chain(network.single_addresses.iter().copied()) {
         let family = Family::of(address);
         if has_source.insert(family) {
-            let sleeve = network.sleeve_families.contains(&family).then_some(&IfName::SLEEVE);
-            rows.extend(links.iter().chain(sleeve).map(|link| own_address(link, address)));
+            let shared =
+                network.shared_tunnels.iter().filter(|(_, it)| *it == family).map(|(device, _)| device);
+            rows.extend(links.iter().chain(shared).map(|link| own_address(link, address)));
         } else {
             rows.extend(elsewhere.map(|link| own_address(link, address)));
         }

@@ -93,6 +93,7 @@ mod tests {
             knows: 0,
             health: None,
             loans: None,
+            wireguard: None,
         };
         let mut objects = Objects::default();
         let text = "{apiVersion: projectcalico.org/v3, kind: Node, metadata: {name: n1, labels: {rack: r1}}}";

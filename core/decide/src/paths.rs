@@ -1,4 +1,4 @@
-//! Selects the path to each peer (direct, VXLAN, sleeve or relay), and explains why more preferred paths are rejected.
+//! Selects the path to each peer (direct, VXLAN, WireGuard, sleeve or relay), and explains why more preferred paths are rejected.
 //! Also computes the MTU and the encryption of each path. What differs between paths is in their own files.
 
 mod direct;
@@ -8,6 +8,7 @@ pub(crate) mod probe_targets;
 mod sleeve;
 pub(crate) mod sleeve_setup;
 pub(crate) mod vxlan;
+pub(crate) mod wireguard;
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -28,6 +29,7 @@ pub(crate) fn kind(path: Path) -> &'static dyn PathKind {
     match path {
         Path::Direct => &direct::Direct,
         Path::Vxlan => &vxlan::Vxlan,
+        Path::WireGuard => &wireguard::WireGuard,
         Path::Sleeve | Path::Relay => &sleeve::Sleeve,
     }
 }
@@ -90,7 +92,16 @@ fn payload(world: &World, is_frame: bool) -> Payload {
 /// Returns the MTU of the sleeve's device, or `None` if the agent does not run the sleeve. The device exists even if no
 /// network allows the sleeve any more, because peers may learn of that change later than this node.
 pub(crate) fn sleeve_mtu(world: &World) -> Option<Mtu> {
-    world.local.sleeve()?;
+    world.local.sleeve().and_then(|_| shared_mtu(world))
+}
+
+/// Returns the MTU of the WireGuard device, or `None` if this node has none.
+pub(crate) fn wireguard_mtu(world: &World) -> Option<Mtu> {
+    world.local.wireguard().and_then(|_| shared_mtu(world))
+}
+
+/// Returns the MTU of the tunnel devices that all networks share.
+fn shared_mtu(world: &World) -> Option<Mtu> {
     world.networks.iter().filter_map(|network| pod_mtu(world, network)).max()
 }
 
@@ -119,8 +130,10 @@ pub(crate) fn select_path(
     Traffic { family, paths }: Traffic<'_>,
 ) -> PathSelection {
     let paths = with_sleeve(paths, is_encrypted_to(world, peer));
+    let needs_ipsec = |path: &SelectedPath| path.path == Path::Vxlan && world.networks.is_encrypted();
     let against = |path: &SelectedPath| {
         why_misdirected(world, peer, path)
+            .or_else(|| needs_ipsec(path).then(|| wireguard::why_no_ipsec(network, (own, peer), path))?)
             .or_else(|| why_unencrypted(world, peer, path.path, &network.paths))
             .or_else(|| kind(path.path).why_blocked(world, (own, peer), path))
             .or_else(|| path_fault(world, network, peer, path.path))
@@ -195,7 +208,7 @@ fn why_unencrypted(world: &World, peer: &Node, path: Path, paths: &[Path]) -> Op
         return kind(path).why_unencrypted(keys);
     }
     let is_pointless = path.properties().is_userspace && keys.is_sleeve_only_for_encryption();
-    Some(Reason::NoKeys { cause: keys.no_password.filter(|_| is_pointless)?, peer: peer.name.clone() })
+    Some(Reason::NoKeys { cause: keys.no_key.filter(|_| is_pointless)?, peer: peer.name.clone() })
 }
 
 /// Returns the reason why packets to a peer cannot be encrypted, if encryption is enabled.
@@ -207,14 +220,14 @@ pub(crate) fn why_not_encrypted(world: &World, peer: &Node) -> Option<Reason> {
 pub fn sent_in_the_clear(world: &World, peer: &Node) -> Option<Reason> {
     let is_plain = world.networks.encryption() == Encryption::Preferred
         && cipher_of(world, &peer.id, Path::Vxlan).is_none();
-    why_not_encrypted(world, peer).filter(|_| is_plain)
+    why_not_encrypted(world, peer).filter(|_| is_plain && !wireguard::is_used_for(world, peer))
 }
 
 /// Returns the reason why there are no keys for a peer although encryption is required. Packets to that peer are
 /// dropped.
 pub fn missing_keys(world: &World, peer: &NodeId) -> Option<Reason> {
     let peer = world.peers.get(peer).filter(|_| world.networks.encryption() == Encryption::Required)?;
-    why_not_encrypted(world, peer)
+    why_not_encrypted(world, peer).filter(|_| !wireguard::is_used_for(world, peer))
 }
 
 /// Returns the reason why encrypted packets to a peer fall back from VXLAN with IPsec to the sleeve. NAT between the
@@ -228,7 +241,9 @@ pub fn ipsec_failure(world: &World, peer: &Node) -> Option<Reason> {
     }
     let network = world.networks.iter().find(|network| network.paths.contains(&Path::Vxlan))?;
     let lost = || path_fault(world, network, peer, Path::Vxlan);
-    why_unencrypted(world, peer, Path::Vxlan, &network.paths).or_else(lost)
+    why_unencrypted(world, peer, Path::Vxlan, &network.paths)
+        .or_else(lost)
+        .filter(|_| !wireguard::is_used_for(world, peer))
 }
 
 /// Returns the packet loss that probes or the sleeve have detected on a path, as a reason to reject the path.
@@ -254,7 +269,7 @@ pub fn fallback(world: &World, peer: &NodeId) -> Option<(Path, Vec<RejectedPath>
 /// Returns the cipher that encrypts packets to a peer on a path, or `None` if they are not encrypted.
 pub(crate) fn cipher_of(world: &World, peer: &NodeId, path: Path) -> Option<Cipher> {
     let peer = world.peers.get(peer).filter(|peer| is_encrypted_to(world, peer))?;
-    kind(path).cipher(world.peers.encryption_state(&peer.id)?)
+    kind(path).cipher(world.peers.encryption_state(&peer.id))
 }
 
 /// Returns the size of the largest pod packet that a path to a peer carries without fragmentation. If `is_frame` is
@@ -317,7 +332,7 @@ fn route_mtu(
     // IPv6 requires an MTU of at least 1280 (RFC 8200, section 5).
     let whole = if has_ipv6 { whole.max(Mtu::IPV6_MIN) } else { whole };
     let pods = pod_mtu(world, network)?;
-    let taken = kind(path.path).link_mtu(network, own, pods, &|| sleeve_mtu(world))?;
+    let taken = kind(path.path).link_mtu(network, own, pods, &|| shared_mtu(world))?;
     let least = whole.min(pods);
     (least < taken).then_some(least)
 }

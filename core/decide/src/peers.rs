@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use tartan_model::{Node, NodeId, Path, PathFault};
+use tartan_model::{Node, NodeId, Path, PathFault, PublicKey};
 use tartan_paths::PathState;
 
 use crate::maps::put;
@@ -17,6 +17,8 @@ pub struct Peers {
     nodes: BTreeMap<NodeId, Node>,
     /// The nodes behind each public (NAT) address. Tunnel packets cannot distinguish nodes that share one.
     by_public_address: BTreeMap<IpAddr, BTreeSet<NodeId>>,
+    /// The public keys that nodes publish, each with its node.
+    keys: BTreeSet<(PublicKey, NodeId)>,
     /// Packet loss and MTU limits that probes or the sleeve have detected.
     path_states: BTreeMap<(NodeId, Path), PathState>,
     /// The state of encryption with each peer.
@@ -29,6 +31,7 @@ impl Peers {
             local,
             nodes: BTreeMap::new(),
             by_public_address: BTreeMap::new(),
+            keys: BTreeSet::new(),
             path_states: BTreeMap::new(),
             encryption_states: BTreeMap::new(),
         }
@@ -63,6 +66,13 @@ impl Peers {
     pub(crate) fn sharing_address(&self, address: IpAddr, except: NodeId) -> impl Iterator<Item = NodeId> {
         let nodes = self.by_public_address.get(&address).into_iter().flatten().copied();
         nodes.filter(move |id| *id != except && *id != self.local)
+    }
+
+    /// Returns the other nodes that publish one of this node's keys.
+    pub(crate) fn sharing_key(&self, node: &Node) -> impl Iterator<Item = NodeId> {
+        let [first, last] = [0, u8::MAX].map(|byte| NodeId::from_bytes([byte; 16]));
+        let all = node.keys().flat_map(move |key| self.keys.range((key, first)..=(key, last)));
+        all.map(|(_, id)| *id).filter(|id| *id != node.id)
     }
 
     pub fn path_state(&self, peer: &Node, path: Path) -> PathState {
@@ -111,7 +121,11 @@ impl Peers {
                 }
             }
         }
+        for key in old.iter().flat_map(Node::keys) {
+            self.keys.remove(&(key, id));
+        }
         if let Some(node) = node {
+            self.keys.extend(node.keys().map(|key| (key, id)));
             for address in &node.public_addresses {
                 self.by_public_address.entry(*address).or_default().insert(id);
             }

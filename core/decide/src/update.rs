@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tartan_model::{
     AttachmentKey, Bandwidth, Cidr, Container, Endpoint, Family, HostPort, IfName, ListName, Mac, Name,
     NatAddress, NetnsPlace, NetworkName, NoUplink, Node, NodeId, NodeName, ObjectName, Path, PathFault,
-    PodName, PolicyName, RouterLink, ServiceAccountName, ServiceRole, SleeveEnd, Uplink,
+    PodName, PolicyName, RouterLink, ServiceAccountName, ServiceRole, SleeveEnd, Uplink, WireGuardEnd,
 };
 use tartan_objects::core_v1::{NamespaceObject, PodObject};
 use tartan_objects::endpoint::PublishedEndpoint;
@@ -60,6 +60,8 @@ pub enum Update {
     RouterLinks(Vec<RouterLink>),
     /// This node's end of the sleeve (the userspace tunnel), or `None` if the agent does not run one.
     Sleeve(Option<SleeveEnd>),
+    /// This node's WireGuard device, or `None` if it must have none.
+    WireGuard(Option<WireGuardEnd>),
     /// The peers to publish as unreachable through the sleeve. See [`crate::Peers::unreachable`].
     Unreachable(Vec<NodeId>),
     /// The ranges that Kubernetes assigned to this node (`spec.podCIDRs`). If a pool of the network `default` contains

@@ -1,6 +1,6 @@
 //! What a node brings into its handshakes.
 
-use tartan_model::{Encryption, NodeId};
+use tartan_model::{Encryption, NodeId, PublicKey};
 use zeroize::Zeroizing;
 
 use crate::exchange::{Channel, Credentials};
@@ -34,6 +34,18 @@ impl Config {
     pub(crate) fn credentials(&self, line: u8) -> Option<Credentials<'_>> {
         let password = self.passwords.get(line)?;
         Some(Credentials { identity: &self.identity, cluster: &self.cluster, password })
+    }
+
+    /// Returns true if a key may be a peer's. With a password, the key of the first contact also counts, and so does any key if
+    /// none is known.
+    pub(crate) fn trusts(
+        &self,
+        key: PublicKey,
+        published: Option<PublicKey>,
+        pinned: Option<PublicKey>,
+    ) -> bool {
+        let by_password = pinned == Some(key) || published.or(pinned).is_none();
+        published == Some(key) || by_password && !self.passwords.are_public()
     }
 
     /// Offers a way to this node. No other session may have the SPI.

@@ -126,6 +126,10 @@ impl Engine {
             peer.hold(Duration::ZERO, now);
             peer.failure = None;
         }
+        if peer.config.published.is_some() && peer.config.published != config.published {
+            peer.revoke(now);
+            self.pins.remove(&id);
+        }
         peer.config = config;
         self.advance(id, now);
     }

@@ -22,12 +22,10 @@ pub enum Failure {
     #[error("it does not know this node yet: it has not received this node's entry from the store")]
     NotKnownThere,
     /// The peer has another static key than before, and the store does not confirm it.
-    #[error("identity changed: its key matches neither the key first seen nor the one in the store")]
+    #[error("identity changed: its key is not the one in the store")]
     IdentityChanged,
     /// The same, as the peer sees this node.
-    #[error(
-        "it refuses this node: this node's key matches neither the key first seen nor the one in the store"
-    )]
+    #[error("it refuses this node: this node's key is not the one that it has from the store")]
     IdentityRefused,
     /// The two sides have no cipher in common.
     #[error("no common cipher: set the same `cipher` on both nodes")]

@@ -10,7 +10,6 @@ use crate::config::agree;
 use crate::engine::{Engine, Output};
 use crate::exchange::Answerer;
 use crate::half_open::{Entry, Key, State};
-use crate::outgoing::is_same;
 use crate::packet::{Call, Packet, Refusal};
 use crate::password::PasswordKey;
 use crate::payload::Offer;
@@ -143,11 +142,19 @@ impl Engine {
         };
         // The password file may be another one since message 2.
         let line = self.config.passwords.line_of(&password).ok_or(Refusal::Line)?;
-        self.guesses.succeed(from.ip());
+        // Everybody knows the value that stands for node keys, so proving it must not lift the limit on guesses.
+        if !self.config.passwords.are_public() {
+            self.guesses.succeed(from.ip());
+        }
         let offer = Offer::decode(&payload).ok_or(Refusal::Cipher)?;
         let (node, key, spi, renew_at) = (offer.node, channel.peer(), self.new_spi(), self.renewal(now));
         let known = self.pins.get(&node).copied();
         let peer = self.peers.get_mut(&node).ok_or(Refusal::Node)?;
+        if !self.config.trusts(key, peer.config.published, known) {
+            self.guesses.fail(from.ip(), now);
+            return Err(Refusal::Identity);
+        }
+        self.guesses.succeed(from.ip());
         let own = self.config.offer(spi, peer.config.encryption, offer.is_trial, &mut self.random);
         let mut confirm = || -> Result<Vec<u8>, Refusal> {
             let (_, message) = channel.seal(&own.encode()).map_err(|_| Refusal::Cipher)?;
@@ -155,9 +162,6 @@ impl Engine {
         };
         if offer.is_trial {
             return confirm().map(Some);
-        }
-        if !is_same(key, [peer.config.published, known]) {
-            return Err(Refusal::Identity);
         }
         // Both have called. The one with the smaller id goes on, or has finished already.
         let is_proven = peer.dial.as_ref().is_some_and(|dial| dial.is_proven());

@@ -1,4 +1,4 @@
-//! Handshakes between nodes that have the same password, without I/O.
+//! Handshakes between nodes that have the same password, or that know each other's public keys. The crate does no I/O.
 //!
 //! [`Engine`] takes in datagrams, the time, and what the cluster says of peers. It gives back datagrams to send, and for
 //! each peer a [`Protection`]: the keys to seal packets with, and those to accept. It has no socket, no clock and no source

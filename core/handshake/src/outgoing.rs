@@ -27,13 +27,14 @@ impl Engine {
         let Some(peer) = self.peers.get_mut(&node) else { return false };
         let offer = self.config.offer(spi, peer.config.encryption, is_trial, &mut self.random);
         let own = self.config.identity.public();
-        let known = [peer.config.published, self.pins.get(&node).copied()];
+        let (config, published, pinned) =
+            (&self.config, peer.config.published, self.pins.get(&node).copied());
         let check = |key: PublicKey| {
             if key == own {
                 return Err(Failure::OtherNode);
             }
             // Whoever is called gets a guess at the password with message 3: a stranger does not get that far.
-            if is_same(key, known) { Ok(()) } else { Err(Failure::IdentityChanged) }
+            if config.trusts(key, published, pinned) { Ok(()) } else { Err(Failure::IdentityChanged) }
         };
         if let Some(dial) = dial(peer, id)
             && let Err(failure) = dial.prove(message, offer, check, now)
@@ -114,11 +115,6 @@ impl Engine {
         let mut dials = peer.dial.iter().chain(trial);
         Some((*node, dials.find(|dial| dial.id == id)?))
     }
-}
-
-/// Whether a key is one of those that are known, if any is.
-pub(crate) fn is_same(key: PublicKey, known: [Option<PublicKey>; 2]) -> bool {
-    known == [None; 2] || known.contains(&Some(key))
 }
 
 fn dial(peer: &mut Peer, id: u64) -> Option<&mut Dial> {

@@ -230,6 +230,11 @@ impl PasswordKey {
         Ok(PasswordKey(key))
     }
 
+    /// Returns the public value that takes the place of a password when nodes authenticate by their keys alone.
+    fn of_node_keys() -> PasswordKey {
+        PasswordKey(Zeroizing::new(*b"tartan: node keys, no password 1"))
+    }
+
     pub(crate) fn bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -256,6 +261,22 @@ impl PasswordKeys {
     pub fn derive(file: &PasswordFile, cluster: &ClusterId) -> Result<PasswordKeys, PasswordKeyError> {
         let second = file.second.as_ref().map(|password| PasswordKey::derive(password, cluster));
         Ok(PasswordKeys { first: PasswordKey::derive(&file.first, cluster)?, second: second.transpose()? })
+    }
+
+    /// Returns the keys for `authentication: nodeKeys`. If this node has a password, it is the second line, so that sessions
+    /// continue with peers that have not switched yet. On either line, a peer must prove the key that it has published.
+    pub fn for_node_keys(passwords: Option<&PasswordKeys>) -> PasswordKeys {
+        PasswordKeys { first: PasswordKey::of_node_keys(), second: passwords.map(|it| it.first.clone()) }
+    }
+
+    /// Returns keys that no peer has, for a node that needs a password and has none.
+    pub fn unshared(random: [u8; 32]) -> PasswordKeys {
+        PasswordKeys { first: PasswordKey(Zeroizing::new(random)), second: None }
+    }
+
+    /// Returns true if knowing these keys proves nothing, so that only a peer's published key identifies it.
+    pub(crate) fn are_public(&self) -> bool {
+        self.first == PasswordKey::of_node_keys()
     }
 
     /// The keys that gossip is sealed by in a mesh with this secret, one for each line of the file. Without the secret, what they

@@ -191,6 +191,12 @@ impl Peer {
         self.next_call = now + wait;
     }
 
+    /// Ends all sessions and handshakes at once, because the peer's published key has changed.
+    pub(crate) fn revoke(&mut self, now: Moment) {
+        (self.main, self.other, self.failure) = (None, None, None);
+        self.renew(now);
+    }
+
     /// Agrees on new keys as soon as possible.
     pub(crate) fn renew(&mut self, now: Moment) {
         self.hold(Duration::ZERO, now);

@@ -62,7 +62,7 @@ codes! {
         AddressInUseTwice, AgentNotRunning, BgpFilterMissing, BgpObjectsWithoutEffect, BlockTakenOver,
         BridgeFilterMissing, ChangeHeld, CniConfigMissing, CniPluginMissing, ExtraAddressesBlocked,
         ForeignCniConfig, ForeignRuleBlocksPods, HostInterfaceUnknown, HostPortTaken, IpPoolsOverlap,
-        MixedAttachments, NetworkGone, NodeKeyUnusable, ObjectNotAccepted, PasswordFileUnusable,
+        MixedAttachments, NetworkGone, NodeKeyShared, NodeKeyUnusable, ObjectNotAccepted, PasswordFileUnusable,
         PodInterfaceIncomplete, PodsOutsideSegment, PoliciesNotEnforced, PolicyTooLarge,
         ReservedBlockHeldElsewhere, RuntimeWithoutNetwork, SleeveNotRunning, StoreLostEntries,
         UnderlayMtuTooSmall,
@@ -72,7 +72,7 @@ codes! {
         OtherRouteWins, PathFallback, PeerAgentDown, PeerLosesPackets, PeerNotAnswering, PeerNotEncrypted,
         PeerUnhealthy,
         // Reasons why a path to a peer cannot be used.
-        BehindNat, NoCommonAddressFamily, NoIpsec, NoKeys, NoNextHop, NoRelay, NoSleeve,
+        BehindNat, NoCommonAddressFamily, NoIpsec, NoKeys, NoNextHop, NoRelay, NoSleeve, NoWireGuard,
         PathLosesLargePackets, PathLosesPackets, PathNotAnswering, PathNotEncrypted, PeerAddressInPool,
         PeerOnOtherLink, PeerSeesOtherLink, SameNodeAddress, SharedPublicAddress,
     }
@@ -93,6 +93,7 @@ codes! {
         ServiceHostSetupFailed, ServiceNotServed,
         RangeFull, RecountWaits, RunsFlannel, SleevePortShut, TierMissing, UnderlayNeedsChecksum,
         UnusedObjectNotUnderstood,
+        NodesLackNodeKeys, PasswordUnused, StoreWithoutTls, WireGuardUnavailable,
     }
 }
 

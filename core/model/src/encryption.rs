@@ -1,4 +1,4 @@
-//! The `encryption` setting of a network.
+//! The settings `encryption` and `authentication` of a network.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +15,24 @@ pub enum Encryption {
     Preferred,
     /// Traffic that cannot be encrypted is dropped.
     Required,
+}
+
+/// How nodes prove their identity to each other before they encrypt.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Authentication {
+    /// By a password that all nodes share.
+    #[default]
+    Password,
+    /// By the public key that each node publishes in the store.
+    NodeKeys,
+}
+
+impl Authentication {
+    /// Returns the mode of a cluster, given the values that its networks have. A network without a value follows the others.
+    pub fn of_cluster(networks: impl IntoIterator<Item = Option<Authentication>>) -> Authentication {
+        networks.into_iter().flatten().min_by_key(|it| *it != Authentication::Password).unwrap_or_default()
+    }
 }
 
 /// YAML 1.1 reads a bare `off` as a boolean (yaml.org/type/bool.html), and so does kubectl.
@@ -47,6 +65,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_cluster_uses_node_keys_only_if_a_network_asks_for_them_and_none_for_a_password() {
+        let [password, keys] = [Authentication::Password, Authentication::NodeKeys];
+        assert_eq!(Authentication::of_cluster([None, None]), password);
+        assert_eq!(Authentication::of_cluster([None, Some(keys)]), keys);
+        assert_eq!(Authentication::of_cluster([Some(keys), Some(password), None]), password);
+    }
 
     #[test]
     fn off_is_also_a_boolean() {

@@ -3,7 +3,7 @@
 use crate::Node;
 
 /// The generation of object kinds and features that this release supports, which its nodes publish.
-pub const KNOWN_KINDS: u32 = 7;
+pub const KNOWN_KINDS: u32 = 8;
 
 /// A capability that agents of some releases lack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,6 +36,10 @@ pub enum Feature {
     Services,
     /// Rules by DNS name, `spec.trustedResolvers` and `spec.lookupGraceSeconds`.
     DnsNames,
+    /// `spec.authentication`.
+    NodeKeys,
+    /// The path `wireguard`, and `spec.wireguardFallback`.
+    WireGuard,
 }
 
 impl Feature {
@@ -56,6 +60,7 @@ impl Feature {
             | Feature::ExtendedCalico => 5,
             Feature::Services => 6,
             Feature::DnsNames => 7,
+            Feature::NodeKeys | Feature::WireGuard => 8,
         }
     }
 

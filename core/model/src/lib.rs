@@ -23,13 +23,14 @@ mod service_role;
 mod sleeve;
 mod uplink;
 mod verdict;
+mod wireguard;
 
 pub use address::{AddressError, Cidr, Family, InterfaceAddress, Mac, Mtu, Port, Vni};
 pub use bandwidth::{Bandwidth, RateLimit};
 pub use condition::{Code, Severity};
 pub use container::{Container, MAX_EXTRA_ADDRESSES, MAX_NAMES, NAME_SERVERS, Runtime};
 pub use domain::{DomainError, DomainName, DomainPattern, NameMatch, NameSet};
-pub use encryption::Encryption;
+pub use encryption::{Authentication, Encryption};
 pub use feature::{Feature, KNOWN_KINDS};
 pub use health::{CutTraffic, HealthState, HealthSummary, NodeCondition};
 pub use host_port::{HostPort, MAX_HOST_PORTS, Protocol};
@@ -53,3 +54,4 @@ pub use service_role::{SERVICE_LABEL, SERVICE_PORTS_LABEL, ServiceDeclaration, S
 pub use sleeve::{Cipher, NoPublicKey, PublicKey, SleeveEnd};
 pub use uplink::{ChoiceError, IfPattern, NoUplink, PatternError, RouterLink, Uplink, UplinkChoice};
 pub use verdict::{Direction, Stage, StageVerdict, Verdict};
+pub use wireguard::WireGuardEnd;

@@ -156,6 +156,8 @@ impl IfName {
     pub const LOOPBACK: IfName = IfName(*b"lo\0\0\0\0\0\0\0\0\0\0\0\0\0");
     /// The device of the sleeve on each node: agents read the packets that are sent by it.
     pub const SLEEVE: IfName = IfName(*b"tartan-sl\0\0\0\0\0\0");
+    /// The device of the path `wireguard`.
+    pub const WIREGUARD: IfName = IfName(*b"tartan-wg\0\0\0\0\0\0");
     /// The sleeve's other device, for the frames of a segment over all nodes: a port of that network's bridge.
     pub const SEGMENT: IfName = IfName(*b"tartan-l2\0\0\0\0\0\0");
 

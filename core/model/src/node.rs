@@ -10,7 +10,8 @@ use thiserror::Error;
 use crate::name::shorten;
 use crate::{
     AddressLoans, Bandwidth, Cidr, Container, ContainerId, Family, Feature, HealthSummary, HostPort, IfName,
-    InterfaceAddress, ListName, Mac, Mtu, NetworkName, NodeId, NodeName, PodName, SleeveEnd,
+    InterfaceAddress, ListName, Mac, Mtu, NetworkName, NodeId, NodeName, PodName, PublicKey, SleeveEnd,
+    WireGuardEnd,
 };
 
 /// A node as the others see it: this is what it publishes in the store.
@@ -53,6 +54,9 @@ pub struct Node {
     /// The addresses that it borrows and lends. `None` if it does not lend addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loans: Option<Box<AddressLoans>>,
+    /// Its WireGuard device, if a network may use that path and the kernel supports it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wireguard: Option<WireGuardEnd>,
 }
 
 impl Node {
@@ -62,6 +66,16 @@ impl Node {
     /// Returns true if the node runs flannel instead of an agent.
     pub fn runs_flannel(&self) -> bool {
         self.id.bytes().ends_with(&Node::FLANNEL_ID)
+    }
+
+    /// Returns true if the node's agent can authenticate without a password.
+    pub fn supports_node_keys(&self) -> bool {
+        self.supports(Feature::NodeKeys) && !self.runs_flannel()
+    }
+
+    /// Returns the public keys that the node publishes.
+    pub fn keys(&self) -> impl Iterator<Item = PublicKey> + use<> {
+        self.sleeve.and_then(|end| end.key).into_iter().chain(self.wireguard.map(|end| end.key))
     }
 
     /// The most nodes that a node names as unreachable; of more the first by id.
@@ -126,6 +140,8 @@ pub enum Path {
     Direct,
     /// In VXLAN by the kernel (RFC 7348).
     Vxlan,
+    /// Encrypted by the kernel's WireGuard.
+    WireGuard,
     /// In UDP datagrams by the agents themselves.
     Sleeve,
     /// The same, with other nodes between that pass the datagrams on.
@@ -149,6 +165,11 @@ impl Path {
             Path::Direct | Path::Vxlan => {
                 PathProperties { is_userspace: false, always_encrypts: false, feature: None }
             }
+            Path::WireGuard => PathProperties {
+                is_userspace: false,
+                always_encrypts: false,
+                feature: Some(Feature::WireGuard),
+            },
             Path::Sleeve | Path::Relay => {
                 PathProperties { is_userspace: true, always_encrypts: true, feature: Some(Feature::Sleeve) }
             }
@@ -162,9 +183,10 @@ impl TryFrom<String> for Path {
         match word.as_str() {
             "direct" => Ok(Path::Direct),
             "vxlan" => Ok(Path::Vxlan),
+            "wireguard" => Ok(Path::WireGuard),
             "sleeve" => Ok(Path::Sleeve),
             "relay" => Ok(Path::Relay),
-            _ => Err(NotServed::new("path", &word, "direct, vxlan, sleeve or relay")),
+            _ => Err(NotServed::new("path", &word, "direct, vxlan, wireguard, sleeve or relay")),
         }
     }
 }
@@ -174,6 +196,7 @@ impl fmt::Display for Path {
         f.pad(match self {
             Path::Direct => "direct",
             Path::Vxlan => "vxlan",
+            Path::WireGuard => "wireguard",
             Path::Sleeve => "sleeve",
             Path::Relay => "relay",
         })

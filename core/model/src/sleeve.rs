@@ -20,7 +20,7 @@ const TAG: u32 = 16;
 pub struct SleeveEnd {
     /// The UDP port that its agent receives frames at.
     pub port: Port,
-    /// The public half of its key; None if it has no password, and so cannot encrypt.
+    /// The public half of its key; `None` if the node cannot encrypt, for example for lack of a password.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<PublicKey>,
 }
@@ -154,6 +154,11 @@ impl Family {
     pub const fn sleeve_overhead(self, is_sealed: bool) -> u32 {
         let tag = if is_sealed { TAG } else { 0 };
         self.ip_header() + 8 + FRAME_HEADER + tag
+    }
+
+    /// Returns the bytes that WireGuard adds to a packet on an underlay of this family: IP, UDP, its own header and a tag.
+    pub const fn wireguard_overhead(self) -> u32 {
+        self.ip_header() + 8 + 16 + TAG
     }
 
     const fn ip_header(self) -> u32 {

@@ -11,7 +11,7 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 use serde_json::Value;
-use tartan_model::{Cidr, Encryption, Family, Mtu, NetworkName, Pool, PoolError, Vni};
+use tartan_model::{Authentication, Cidr, Encryption, Family, Mtu, NetworkName, Pool, PoolError, Vni};
 use thiserror::Error;
 
 use crate::network::{API_VERSION, MtuChoice};
@@ -81,6 +81,8 @@ struct Spec {
     mtu: MtuChoice,
     #[serde(skip_serializing_if = "Option::is_none")]
     encryption: Option<Encryption>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    authentication: Option<Authentication>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -159,6 +161,7 @@ pub fn import(text: &str, name: &NetworkName) -> Result<Imported, FlannelError> 
     let spec = Spec {
         preset: "flannel",
         pools,
+        authentication: backend.paths.contains(&"wireguard").then_some(Authentication::NodeKeys),
         paths: backend.paths,
         vxlan: VxlanSettings { vni: backend.vni, port: backend.port },
         masquerade: true,

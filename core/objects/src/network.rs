@@ -11,8 +11,8 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use tartan_model::{
-    AddressError, Attachment, Cidr, Encryption, Family, Mtu, NetworkName, NotServed, Path, Pool, PoolAccess,
-    Port, Vni,
+    AddressError, Attachment, Authentication, Cidr, Encryption, Family, Mtu, NetworkName, NotServed, Path,
+    Pool, PoolAccess, Port, Vni,
 };
 use thiserror::Error;
 
@@ -101,7 +101,7 @@ pub struct Spec {
     /// Default: `overlay`; `calico`: `bgp`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fabric: Option<Fabric>,
-    /// `direct`, `vxlan`, `sleeve` and `relay`, in order of preference (docs/guides/paths.md).
+    /// `direct`, `vxlan`, `wireguard`, `sleeve` and `relay`, in order of preference (docs/guides/paths.md).
     /// Default: `[vxlan]`; `calico`: `[direct]`; `weave`: `[vxlan, sleeve, relay]`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub paths: Option<Vec<Path>>,
@@ -139,6 +139,15 @@ pub struct Spec {
     /// no value recorded is `preferred`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub encryption: Option<Encryption>,
+    /// `nodeKeys` or `password`: how nodes prove their identity for encryption (docs/guides/encryption.md). It applies to all
+    /// networks, and `password` takes precedence. Default: a new network in Kubernetes or etcd records `nodeKeys`, or
+    /// `password` if one is configured; without any value it is `password`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub authentication: Option<Authentication>,
+    /// Whether encrypted traffic tries WireGuard before the sleeve, although `paths` does not list it. Needs node keys.
+    /// Default: a new network with node keys records `true`; one that has no value recorded is `false`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub wireguard_fallback: Option<bool>,
     /// Whether policies can match HTTP requests and certificates, which pod proxies check with the agent
     /// (docs/guides/service-mesh.md). Needs `policy: true`. Default: `false`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -341,6 +350,10 @@ pub struct Network {
     pub egress_to_node: Option<EgressToNode>,
     /// Whether traffic between nodes is encrypted.
     pub encryption: Encryption,
+    /// How nodes prove their identity. `None` leaves the choice to the other networks.
+    pub authentication: Option<Authentication>,
+    /// True if encrypted traffic may take WireGuard before the sleeve, although the user has not listed that path.
+    pub wireguard_fallback: bool,
     /// True if policies may match HTTP requests, which pods' proxies check with the agent. Requires `policy`.
     pub service_mesh: bool,
     /// True if Tartan implements Services.
@@ -409,6 +422,16 @@ pub enum NetworkError {
     RangesWithoutServices,
     #[error("spec.trustedResolvers is empty; list addresses, or remove the key to use the default")]
     NoResolvers,
+    #[error("spec.paths: the path wireguard always encrypts; set encryption: required, or remove the path")]
+    WireGuardWithoutEncryption,
+    #[error(
+        "spec.paths: the path wireguard needs node keys; set authentication: nodeKeys, or remove the path"
+    )]
+    WireGuardWithPassword,
+    #[error(
+        "spec.paths: the path wireguard carries no Ethernet frames; remove it, or set attachment: routed"
+    )]
+    WireGuardInSegment,
 }
 
 impl ClusterNetwork {
@@ -441,6 +464,8 @@ impl ClusterNetwork {
             policy: spec.policy.unwrap_or(preset.policy()),
             egress_to_node: spec.egress_to_node,
             encryption: spec.encryption.unwrap_or(preset.encryption()),
+            authentication: spec.authentication,
+            wireguard_fallback: spec.wireguard_fallback.unwrap_or(false),
             service_mesh: spec.service_mesh.unwrap_or(false),
             services: spec.services.unwrap_or(false),
             service_ranges: spec.service_ranges.clone().unwrap_or_default(),
@@ -486,6 +511,19 @@ impl ClusterNetwork {
         if is_weave(&self.spec) && stored.is_none_or(keeps) {
             self.spec.encryption.get_or_insert(Encryption::Required);
         }
+    }
+
+    /// Records how nodes authenticate. A stored network keeps its values, and a new one gets the mode `default`, if any.
+    pub fn record_authentication(
+        &mut self,
+        stored: Option<&ClusterNetwork>,
+        default: Option<Authentication>,
+    ) {
+        let spec = &mut self.spec;
+        spec.authentication = spec.authentication.or(stored.map_or(default, |it| it.spec.authentication));
+        let for_new = (spec.authentication == Some(Authentication::NodeKeys)).then_some(true);
+        spec.wireguard_fallback =
+            spec.wireguard_fallback.or(stored.map_or(for_new, |it| it.spec.wireguard_fallback));
     }
 
     /// Fills in unset block sizes. A pool that `known` already has keeps its block size, and other pools get the
@@ -556,6 +594,18 @@ impl Network {
         self.pools.iter().any(|pool| pool.family() == family)
     }
 
+    fn check_wireguard(&self) -> Result<(), NetworkError> {
+        if self.is_segment() {
+            Err(NetworkError::WireGuardInSegment)
+        } else if self.encryption == Encryption::Off {
+            Err(NetworkError::WireGuardWithoutEncryption)
+        } else if self.authentication == Some(Authentication::Password) {
+            Err(NetworkError::WireGuardWithPassword)
+        } else {
+            Ok(())
+        }
+    }
+
     fn check(&self) -> Result<(), NetworkError> {
         if self.pools.is_empty() || self.pools.len() > MAX_POOLS {
             return Err(NetworkError::PoolCount(self.pools.len()));
@@ -568,6 +618,9 @@ impl Network {
         }
         if self.vxlan.driver != VxlanDriver::Kernel && !self.is_segment() {
             return Err(NetworkError::DriverUnused);
+        }
+        if self.paths.contains(&Path::WireGuard) {
+            self.check_wireguard()?;
         }
         if self.service_mesh && !self.policy {
             return Err(NetworkError::MeshWithoutPolicy);

@@ -76,6 +76,7 @@ pub fn choose(
         let ends = match path {
             Path::Direct => same_link(own, peer, pods),
             Path::Vxlan => tunnel_ends(own, peer).and_then(|ends| without_observed_nat(own, peer, ends)),
+            Path::WireGuard => both_wireguards(own, peer).and_then(|()| tunnel_ends(own, peer)),
             Path::Sleeve | Path::Relay => both_sleeves(own, peer).and_then(|()| tunnel_ends(own, peer)),
         };
         let possible = ends.map(|underlay| SelectedPath { path, underlay });
@@ -129,6 +130,11 @@ pub fn vxlan_device(vni: Vni, underlay: Family) -> IfName {
     };
     #[allow(clippy::expect_used, reason = "7 bytes and the 8 digits of the largest VNI are the 15 allowed")]
     name.parse().expect("a VXLAN device's name fits")
+}
+
+fn both_wireguards(own: &Node, peer: &Node) -> Result<(), Reason> {
+    let without = [own, peer].into_iter().find(|node| node.wireguard.is_none());
+    without.map_or(Ok(()), |node| Err(Reason::NoWireGuard { node: node.name.clone() }))
 }
 
 fn both_sleeves(own: &Node, peer: &Node) -> Result<(), Reason> {

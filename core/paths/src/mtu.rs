@@ -36,6 +36,7 @@ fn overhead(path: Path, family: Family, underlay: Mtu, Payload { is_sealed, is_f
         Path::Direct => 0,
         Path::Vxlan if is_sealed => family.sealed_vxlan_overhead(underlay.into()),
         Path::Vxlan => family.vxlan_overhead(),
+        Path::WireGuard => family.wireguard_overhead(),
         // What is relayed may be fragmented, so that a relay on the way makes no packet smaller.
         Path::Sleeve | Path::Relay => {
             family.sleeve_overhead(is_sealed) + if is_frame { ETHERNET_HEADER } else { 0 }

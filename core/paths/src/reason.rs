@@ -162,6 +162,14 @@ pub enum Reason {
         /// Why not.
         cause: String,
     },
+    /// One of the two nodes publishes no WireGuard device.
+    #[error(
+        "{node} has no WireGuard device; to see why, run on that node: tartan check kernel; tartan status"
+    )]
+    NoWireGuard {
+        /// The node without a device.
+        node: NodeName,
+    },
 }
 
 /// What carries the packets of a path between the nodes.
@@ -190,6 +198,7 @@ impl Reason {
             Reason::OneSided { .. } => Code::PeerSeesOtherLink,
             Reason::Nat { .. } | Reason::ObservedNat { .. } | Reason::BlockedByNat { .. } => Code::BehindNat,
             Reason::NoSleeve { .. } => Code::NoSleeve,
+            Reason::NoWireGuard { .. } => Code::NoWireGuard,
             Reason::NoRelay { .. } => Code::NoRelay,
             Reason::Fault { fault: PathFault::LargePacketsLost, .. } => Code::PathLosesLargePackets,
             Reason::Fault { fault: PathFault::Loss(_), .. } => Code::PathLosesPackets,

@@ -39,6 +39,7 @@ fn node(name: &str, mtu: u32, addresses: &[&str]) -> Node {
         knows: 0,
         health: None,
         loans: None,
+        wireguard: None,
     }
 }
 
@@ -109,7 +110,7 @@ proptest! {
             let known = |node: &Node, path, family| match path {
                 Path::Direct => node.address(family),
                 _ if a.public_address(family) == b.public_address(family) => node.address(family),
-Path::Vxlan | Path::Sleeve | Path::Relay => node.outer_address(family),
+Path::Vxlan | Path::WireGuard | Path::Sleeve | Path::Relay => node.outer_address(family),
             };
             let Underlay { family, local, remote } = there.underlay;
             prop_assert_eq!(Some(remote), known(&b, there.path, family));

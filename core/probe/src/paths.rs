@@ -56,6 +56,7 @@ const fn bit(path: Path) -> u8 {
         Path::Vxlan => 2,
         Path::Sleeve => 4,
         Path::Relay => 8,
+        Path::WireGuard => 16,
     }
 }
 
@@ -120,7 +121,7 @@ impl PeerPaths {
     pub(crate) fn judge(&mut self, tracks: &[Track], now: Moment) -> Vec<(Path, Option<PathFault>)> {
         let mut changes = Vec::new();
         let mut lossy = Vec::new();
-        for path in [Path::Direct, Path::Vxlan] {
+        for path in [Path::Direct, Path::Vxlan, Path::WireGuard] {
             let mut verdict = verdict(tracks, path);
             // The peer measures partial loss by itself. If only this direction loses packets, it may keep the path.
             if matches!(verdict, Verdict::Faulty(fault) if !fault.is_partial()) {

@@ -173,7 +173,7 @@ spec:
                 type: array
                 minItems: 1
                 maxItems: 64
-                items: {type: string, enum: [direct, vxlan, sleeve, relay]}
+                items: {type: string, enum: [direct, vxlan, wireguard, sleeve, relay]}
               attachment:
                 description: Whether pods are ports of a bridge, or each has its own route.
                 type: string
@@ -272,10 +272,17 @@ spec:
                           type: string
                           enum: [provider, customer, peer, rs-server, rs-client]
                         bfd: {type: boolean, description: Whether nodes detect the router's failure by BFD.}
-              encryption:
+              authentication:
                 description: >-
-                  Whether packets between nodes are encrypted: off, preferred or required. The password is in the Secret
-                  `encryption`.
+                  How nodes prove their identity for encryption: by their published keys (nodeKeys), or by the password in the
+                  Secret `encryption`. Without a value in any network, they use the password.
+                type: string
+                enum: [nodeKeys, password]
+              wireguardFallback:
+                description: Whether encrypted traffic tries WireGuard before the sleeve. It needs node keys. The default is false.
+                type: boolean
+              encryption:
+                description: "Whether packets between nodes are encrypted: off, preferred or required."
                 # A bare `off` reaches the API server as the boolean.
                 x-kubernetes-preserve-unknown-fields: true
                 enum: ["off", preferred, required, false]

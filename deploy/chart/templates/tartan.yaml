@@ -1,6 +1,6 @@
 {{- /* `helm upgrade --reuse-values` ignores values.yaml, and earlier releases lack these keys. */}}
 {{- $_ := merge .Values (dict "cniBinDir" "/opt/cni/bin" "cniConfDir" "/etc/cni/net.d" "apiServerPort" 6443) }}
-{{- $_ := merge .Values (dict "healthPort" 8475 "metricsPort" 8476 "sleevePort" 8473) }}
+{{- $_ := merge .Values (dict "healthPort" 8475 "metricsPort" 8476 "sleevePort" 8473 "wireguardPort" 8477) }}
 {{- $_ := merge .Values (dict "resources" (dict "requests" (dict "cpu" "100m" "memory" "100Mi"))) }}
 {{- /* Helm refuses to adopt a namespace that a user has created, for example for a Secret. */}}
 {{- $namespace := lookup "v1" "Namespace" "" "tartan-system" }}
@@ -37,10 +37,6 @@ rules:
 - apiGroups: [""]
   resources: [services, endpoints]
   verbs: [get, list, watch]
-# To give Services of type LoadBalancer their addresses.
-- apiGroups: [""]
-  resources: [services/status]
-  verbs: [patch]
 - apiGroups: [discovery.k8s.io]
   resources: [endpointslices]
   verbs: [get, list, watch]
@@ -88,14 +84,10 @@ rules:
   - tier.stagedglobalnetworkpolicies
   - tier.stagednetworkpolicies
   verbs: [get, list, watch]
+# Agents create the network if it is missing. Only the installer may change it.
 - apiGroups: [tartan.dev]
   resources: [clusternetworks]
   verbs: [create, get, list, watch]
-# To apply changed settings of this manifest.
-- apiGroups: [tartan.dev]
-  resources: [clusternetworks]
-  resourceNames: [default]
-  verbs: [patch]
 - apiGroups: [tartan.dev]
   resources: [nodestates, nodeendpoints, addressblocks]
   verbs: [create, delete, get, list, patch, watch]
@@ -141,6 +133,32 @@ subjects:
   name: tartan
   namespace: tartan-system
 ---
+# To give Services of type LoadBalancer their addresses.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: tartan-load-balancer
+rules:
+- apiGroups: [""]
+  resources: [services/status]
+  verbs: [patch]
+---
+# Agents get this role by the setting `loadBalancers`, or from the installer if an IPPool for load balancers exists.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: tartan-load-balancer
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: tartan-load-balancer
+{{- if .Values.loadBalancers }}
+subjects:
+- kind: ServiceAccount
+  name: tartan
+  namespace: tartan-system
+{{- end }}
+---
 # Kubelets renew these leases to show that their nodes are alive.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -180,13 +198,6 @@ rules:
   resources: [leases]
   resourceNames: [tartan-load-balancer]
   verbs: [update]
-{{- if $isRelease }}
-# To tell a rollback from a pod that has an outdated copy of the settings.
-- apiGroups: [""]
-  resources: [configmaps]
-  resourceNames: [tartan]
-  verbs: [list]
-{{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -215,7 +226,7 @@ data:
     cni_config_dir = "/etc/cni/net.d"
     sysctl_dir = "/host/proc/sys"
     bpf_dir = "/host/bpf/tartan"
-  # An agent that starts creates this network, or applies the keys that have changed here.
+  # The installer creates this network, or applies the keys that have changed here.
   network.yaml: |
 {{- if $isRelease }}
     # helm-revision: {{ .Release.Revision }}-{{ now | unixEpoch }}
@@ -315,8 +326,10 @@ spec:
       - name: create-network
         image: {{ toJson .Values.image }}
         command: [tartan, create-network, /etc/tartan/network.yaml]
-{{- if .Values.apiServerHost }}
         env:
+        # A variable instead of a flag, because the images of earlier releases ignore it.
+        - {name: TARTAN_NETWORK_STEP, value: create}
+{{- if .Values.apiServerHost }}
         - {name: KUBERNETES_SERVICE_HOST, value: {{ toJson .Values.apiServerHost }} }
         - {name: KUBERNETES_SERVICE_PORT, value: "{{ .Values.apiServerPort }}"}
 {{- end }}
@@ -330,6 +343,7 @@ spec:
         volumeMounts:
         - {name: config, mountPath: /etc/tartan/network.yaml, subPath: network.yaml}
         - {name: state, mountPath: /var/lib/tartan, readOnly: true}
+        - {name: secret-encryption, mountPath: /etc/tartan/secrets/encryption, readOnly: true}
       containers:
       - name: tartand
         image: {{ toJson .Values.image }}
@@ -344,6 +358,9 @@ spec:
         - {name: TARTAN_MANIFEST_NETWORK, value: /etc/tartan/network.yaml}
 {{- if ne (toJson .Values.sleevePort) "8473" }}
         - {name: TARTAN_SLEEVE_PORT, value: "{{ .Values.sleevePort }}"}
+{{- end }}
+{{- if ne (toJson .Values.wireguardPort) "8477" }}
+        - {name: TARTAN_WIREGUARD_PORT, value: "{{ .Values.wireguardPort }}"}
 {{- end }}
 {{- if .Values.apiServerHost }}
         - {name: KUBERNETES_SERVICE_HOST, value: {{ toJson .Values.apiServerHost }} }

@@ -255,7 +255,7 @@ impl Kernel {
                 Some(self.netns(peer.netns).ok_or(StepError::NoNamespace)?.as_raw_fd())
             }
             LinkKind::Tun => return Err(StepError::NoLink),
-            LinkKind::Vxlan { .. } | LinkKind::Bridge => None,
+            LinkKind::Vxlan { .. } | LinkKind::Bridge | LinkKind::WireGuard => None,
         };
         let link = Link { up: link.up && !self.is_guarded_later(link), ..link.clone() };
         Ok(write::create_link(&link, links.master(&link)?, netns, self.ipv6))
@@ -571,6 +571,7 @@ fn module(kind: &LinkKind) -> &'static str {
         LinkKind::Bridge => "bridge",
         LinkKind::Veth => "veth",
         LinkKind::Tun => "tun",
+        LinkKind::WireGuard => "wireguard",
     }
 }
 

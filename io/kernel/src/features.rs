@@ -34,6 +34,7 @@ pub enum KernelFeature {
     /// The netfilter log, by which the agent learns of denied packets.
     PacketLog,
     Esp,
+    WireGuard,
     BpfGuards,
     FlowCache,
 }
@@ -61,6 +62,7 @@ impl KernelFeature {
         match self {
             KernelFeature::Tables(family) => create_table(family)?,
             KernelFeature::Veth => create_link(InfoKind::Veth, None)?,
+            KernelFeature::WireGuard => create_link(InfoKind::Wireguard, None)?,
             KernelFeature::Bridge => create_link(InfoKind::Bridge, None)?,
             KernelFeature::Vxlan => {
                 create_link(InfoKind::Vxlan, Some(InfoData::Vxlan(vec![InfoVxlan::Id(1)])))?

@@ -1,4 +1,4 @@
-//! Tartan's interface to the Linux kernel: rtnetlink, nftables, conntrack, IPsec, sysctls and network namespaces.
+//! Tartan's interface to the Linux kernel: rtnetlink, nftables, conntrack, IPsec, WireGuard, sysctls and network namespaces.
 //!
 //! This crate makes no decisions. It applies [`tartan_dataplane::Step`]s and reports the kernel's state as
 //! [`tartan_dataplane::Row`]s. A *row* is a kernel object, such as a link or a route, as a plain value; a *step*
@@ -46,6 +46,7 @@ mod tcp;
 mod uplink;
 mod usage;
 mod wire;
+mod wireguard;
 mod write;
 mod xfrm;
 
@@ -76,6 +77,7 @@ pub use rtnl::{Dump, Message, Messages, Refused, Request, Rtnl};
 pub use tartan_bpf::{BpfError, CacheUsage, CachedBytes, Denied, FOLDER as PROGRAMS, Pins};
 pub use tcp::TcpConnection;
 pub use usage::FdbUsage;
+pub use wireguard::{WireGuard, WireGuardState};
 
 /// Makes all threads allocate from a single malloc arena, so that one thread can reuse memory that another has freed.
 /// The cost is lock contention when threads allocate concurrently. Call this before starting any thread. It has no

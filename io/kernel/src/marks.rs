@@ -49,12 +49,12 @@ impl Marks {
 }
 
 /// Returns true for the link names that Tartan uses on a node: `tartan.VNI`, `tart6.VNI`, `tartanN`, `tartan-sl`,
-/// `tartan-l2`, or `tt` followed by 12 hexadecimal digits.
+/// `tartan-l2`, `tartan-wg`, or `tt` followed by 12 hexadecimal digits.
 fn is_node_name(name: &str) -> bool {
     let number = |rest: &str| !rest.is_empty() && rest.bytes().all(|b| b.is_ascii_digit());
     let numbered = |prefix: &&str| name.strip_prefix(*prefix).is_some_and(number);
     ["tartan.", "tart6.", "tartan"].iter().any(numbered)
-        || [IfName::SLEEVE, IfName::SEGMENT].iter().any(|device| device.as_str() == name)
+        || [IfName::SLEEVE, IfName::SEGMENT, IfName::WIREGUARD].iter().any(|device| device.as_str() == name)
         || is_pod_link_name(name)
 }
 
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn link_ownership_depends_on_name_and_alias() {
-        let others = ["tartan0", "tartan-sl", "tartan-l2", "tt0123456789ab"];
+        let others = ["tartan0", "tartan-sl", "tartan-l2", "tartan-wg", "tt0123456789ab"];
         for name in ["tartan.1", "tartan.16777215", "tart6.7"].into_iter().chain(others) {
             assert!(is_ours(name, "tartan: a pod"), "{name}");
             assert!(!is_ours(name, ""), "{name}");

@@ -132,7 +132,7 @@ impl Links {
             Marks::Node => (seen.kind.clone()?, seen.alias.clone()),
             Marks::Pod(_) => (LinkKind::Veth, String::new()),
         };
-        let no_mac = (kind == LinkKind::Tun).then_some(Mac::from_bytes([0; 6]));
+        let no_mac = matches!(kind, LinkKind::Tun | LinkKind::WireGuard).then_some(Mac::from_bytes([0; 6]));
         Some(Link {
             name: seen.name.clone(),
             kind,
@@ -323,6 +323,7 @@ fn link_kind(infos: &[InfoAttribute]) -> Option<LinkKind> {
         InfoKind::Veth => Some(LinkKind::Veth),
         InfoKind::Bridge => Some(LinkKind::Bridge),
         InfoKind::Tun => Some(LinkKind::Tun),
+        InfoKind::Wireguard => Some(LinkKind::WireGuard),
         InfoKind::Vxlan => infos.iter().find_map(|info| match info {
             InfoAttribute::Data(InfoData::Vxlan(data)) => vxlan(data),
             _ => None,

@@ -1,5 +1,5 @@
-//! The rtnetlink socket (rtnetlink(7)): batched requests, dumps and message framing. The XFRM (IPsec) socket uses the
-//! same code.
+//! The rtnetlink socket (rtnetlink(7)): batched requests, dumps and message framing. The XFRM (IPsec) and generic
+//! netlink sockets use the same code.
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -10,10 +10,13 @@ use netlink_packet_core::{
     NLMSG_DONE, NLMSG_ERROR, NetlinkHeader, NetlinkMessage, NetlinkPayload, NetlinkSerializable,
     NlasIterator, ParseableParametrized, parse_string,
 };
+use netlink_packet_generic::GenlMessage;
+use netlink_packet_generic::ctrl::GenlCtrl;
 use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_wireguard::WireguardMessage;
 use netlink_packet_xfrm::XfrmMessage;
 use netlink_sys::Socket;
-use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE, NETLINK_XFRM};
+use netlink_sys::protocols::{NETLINK_GENERIC, NETLINK_NETFILTER, NETLINK_ROUTE, NETLINK_XFRM};
 use nix::errno::Errno;
 use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::{TimeVal, TimeValLike};
@@ -34,11 +37,17 @@ const RECEIVE_BUFFER_SIZE: usize = 2 << 20;
 const MAX_DUMP_ATTEMPTS: usize = 20;
 
 /// An rtnetlink socket. It stays bound to the network namespace in which it was opened.
-#[derive(Debug)]
 pub struct Rtnl {
     socket: Socket,
     sequence: u32,
     buffer: Vec<u8>,
+}
+
+/// Omits the buffer, which may hold keys.
+impl fmt::Debug for Rtnl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Rtnl").field("socket", &self.socket).finish_non_exhaustive()
+    }
 }
 
 /// A netlink request that the kernel will acknowledge.
@@ -52,6 +61,8 @@ pub struct Request {
 enum Content {
     Route(RouteNetlinkMessage),
     Xfrm(Box<XfrmMessage>),
+    Controller(GenlMessage<GenlCtrl>),
+    WireGuard(GenlMessage<WireguardMessage>),
 }
 
 impl Request {
@@ -64,14 +75,28 @@ impl Request {
     pub(crate) fn xfrm(message: XfrmMessage, flags: u16) -> Request {
         Request { content: Content::Xfrm(Box::new(message)), flags }
     }
+
+    /// Creates a request for generic netlink's controller, which knows the numbers of all other families.
+    pub(crate) fn controller(message: GenlCtrl) -> Request {
+        Request { content: Content::Controller(GenlMessage::from_payload(message)), flags: 0 }
+    }
+
+    /// Creates a request for WireGuard, whose generic netlink family has this number.
+    pub(crate) fn wireguard(family: u16, message: WireguardMessage, flags: u16) -> Request {
+        let mut message = GenlMessage::from_payload(message);
+        message.set_resolved_family_id(family);
+        Request { content: Content::WireGuard(message), flags }
+    }
 }
 
-/// Prints only the type of an XFRM message, because its body may contain keys.
+/// Prints only the type of an XFRM or WireGuard message, because its body may contain keys.
 impl fmt::Debug for Content {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Content::Route(message) => message.fmt(f),
             Content::Xfrm(message) => write!(f, "Xfrm({})", message.message_type()),
+            Content::Controller(message) => message.fmt(f),
+            Content::WireGuard(message) => write!(f, "WireGuard({:?})", message.payload.cmd),
         }
     }
 }
@@ -189,6 +214,11 @@ impl Rtnl {
         Rtnl::connect(NETLINK_XFRM)
     }
 
+    /// Opens a generic netlink socket in the calling thread's network namespace.
+    pub(crate) fn open_generic() -> Result<Rtnl, KernelError> {
+        Rtnl::connect(NETLINK_GENERIC)
+    }
+
     fn connect(protocol: isize) -> Result<Rtnl, KernelError> {
         let socket = socket(protocol).map_err(KernelError::Socket)?;
         buffers::set_receive_buffer(&socket, RECEIVE_BUFFER_SIZE)
@@ -253,7 +283,8 @@ impl Rtnl {
         self.dump_with_retries(&Request::xfrm(message, NLM_F_DUMP))
     }
 
-    fn dump_with_retries(&mut self, request: &Request) -> Result<Dump, KernelError> {
+    /// Sends a request that has the flag `NLM_F_DUMP`.
+    pub(crate) fn dump_with_retries(&mut self, request: &Request) -> Result<Dump, KernelError> {
         for _ in 0..MAX_DUMP_ATTEMPTS {
             if let Some(dump) = self.try_dump(request.clone())? {
                 return Ok(dump);
@@ -296,6 +327,8 @@ impl Rtnl {
         bytes.extend(match request.content {
             Content::Route(message) => serialize(header, message),
             Content::Xfrm(message) => serialize(header, *message),
+            Content::Controller(message) => serialize(header, message),
+            Content::WireGuard(message) => serialize(header, message),
         });
     }
 

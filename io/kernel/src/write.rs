@@ -74,7 +74,9 @@ pub(crate) fn create_link(
     ipv6: bool,
 ) -> Vec<PlannedRequest> {
     let mut make = link_by_name(&link.name);
-    make.attributes.push(LinkAttribute::Address(link.mac.bytes().to_vec()));
+    if link.kind != LinkKind::WireGuard {
+        make.attributes.push(LinkAttribute::Address(link.mac.bytes().to_vec()));
+    }
     make.attributes.push(LinkAttribute::Mtu(initial_mtu(link)));
     make.attributes.push(LinkAttribute::LinkInfo(link_info(link, peer)));
     let mut mark = link_by_name(&link.name);
@@ -165,7 +167,9 @@ fn initial_mtu(link: &Link) -> u32 {
     match link.kind {
         LinkKind::Bridge if mtu > minimum => mtu - 1,
         LinkKind::Bridge if mtu == minimum => mtu + 1,
-        LinkKind::Bridge | LinkKind::Vxlan { .. } | LinkKind::Veth | LinkKind::Tun => mtu.max(minimum),
+        LinkKind::Bridge | LinkKind::Vxlan { .. } | LinkKind::Veth | LinkKind::Tun | LinkKind::WireGuard => {
+            mtu.max(minimum)
+        }
     }
 }
 
@@ -181,6 +185,7 @@ fn link_info(link: &Link, peer: Option<RawFd>) -> Vec<LinkInfo> {
             vec![LinkInfo::Kind(InfoKind::Vxlan), LinkInfo::Data(InfoData::Vxlan(vxlan(*vni, *local, *port)))]
         }
         LinkKind::Tun => vec![LinkInfo::Kind(InfoKind::Tun)],
+        LinkKind::WireGuard => vec![LinkInfo::Kind(InfoKind::Wireguard)],
         LinkKind::Veth => {
             let mut info = vec![LinkInfo::Kind(InfoKind::Veth)];
             if let (Some(peer), Some(netns)) = (&link.peer, peer) {

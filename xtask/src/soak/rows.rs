@@ -126,6 +126,9 @@ const ROWS: &[Row] = &[
     row("debian", "Debian's kernels, or else the sleeve, encrypt while passwords change and agents die")
         .of("sleeve", "debians_kernels")
         .needs(kernels::run),
+    row("wireguard", "WireGuard on Debian's kernels, with and without ESP: kills, faults, repairs and removals")
+        .of("sleeve", "wireguard::wireguard_")
+        .needs(kernels::run),
     row("openvswitch", "Open vSwitch on Debian's kernels: policy holds, known flows outlive the agent")
         .of("mesh", "known_flows")
         .needs(kernels::run),

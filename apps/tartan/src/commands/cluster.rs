@@ -1,5 +1,6 @@
 //! The verbs of `kubectl tartan` that are about several nodes, or that work in another way there than on a node.
 
+pub(crate) mod admission;
 mod bundle;
 mod helper_pod;
 mod migrate;

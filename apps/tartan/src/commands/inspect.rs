@@ -136,6 +136,9 @@ pub(crate) fn status(shared: &Shared) -> Result<ExitCode> {
     let all: BTreeMap<_, _> =
         replies.by_node.iter().map(|(node, status)| (node, json!(status))).chain(silent).collect();
     shared.show(&all, || table::statuses(&replies.by_node, &missing))?;
+    if let Some(warning) = shared.cluster.as_ref().and_then(super::cluster::admission::warning) {
+        crate::output::say(format_args!("warning: {warning}"));
+    }
     replies.require_all()?;
     Ok(exit_code(replies.by_node.iter().all(|(_, status)| status.healthy)))
 }

@@ -7,6 +7,7 @@ mod find_api_server;
 mod first_network;
 mod helm_history;
 mod install_cni;
+mod load_balancer_role;
 mod manifest;
 mod metrics;
 mod network_update;

@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use tartan_objects::secret;
 
 /// Keys of the agent's configuration whose values are shown. Of every other only its name is.
-const SHOWN: [&str; 20] = [
+const SHOWN: [&str; 21] = [
     "node_name",
     "store",
     "peers",
@@ -24,6 +24,7 @@ const SHOWN: [&str; 20] = [
     "probes",
     "cipher",
     "sleeve_port",
+    "wireguard_port",
     "guards",
     "docker_socket",
     "podman_socket",

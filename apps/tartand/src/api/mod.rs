@@ -25,7 +25,7 @@ use tartan_api::mesh::PasswordTest;
 use tartan_api::rpc::{Answer, Failure, FailureCode, Leave, Request};
 use tartan_api::verb::{Action, Applied, LeaveResult};
 use tartan_decide::query;
-use tartan_model::{NodeId, NodeName, Runtime};
+use tartan_model::{Authentication, NodeId, NodeName, Runtime};
 use tartan_objects::object::{Object, ObjectKey, ObjectKind, PolicyObjectKind};
 use tartan_rpc::{Client, Handler};
 
@@ -397,14 +397,17 @@ impl SocketApi {
     }
 
     fn apply(&self, objects: Vec<Object>) -> Result<Vec<Applied>, Failure> {
-        let proposal = NetworkProposal::new(&objects)?;
+        // The checks depend on recorded settings, such as `authentication`. If the store is down, storing fails below.
+        let mut completed = objects.clone();
+        completed.iter_mut().for_each(|object| drop(self.complete(object)));
+        let proposal = NetworkProposal::new(&completed)?;
         if !proposal.is_empty() {
             self.answer(Needs::NOTHING, move |view| {
                 proposal.conflict(view).map(invalid).map_or(Ok(()), Err)
             })?;
         }
         // Nothing is stored if a Service is refused.
-        self.complete_services(&mut objects.clone())?;
+        self.complete_services(&mut completed)?;
         // The addresses of Services depend on networks and pools, so those are stored first.
         let is_service = |object: &Object| matches!(object, Object::Policy(PolicyObject::Service(_)));
         let has_pools = objects.iter().any(|object| object.kind() == ObjectKind::IpPool);
@@ -500,10 +503,35 @@ impl SocketApi {
         });
         network.complete(stored);
         network.record_defaults(stored);
+        let default = if stored.is_none() { self.default_authentication()? } else { None };
+        network.record_authentication(stored, default);
         if stored.is_none() && !self.cluster.reports_own_pods() {
             network.spec.services.get_or_insert(true);
         }
         Ok(())
+    }
+
+    /// Returns the authentication that a new network records. Further networks follow the existing ones.
+    fn default_authentication(&self) -> Result<Option<Authentication>, Failure> {
+        if self.cluster.kind() != "etcd" {
+            return Ok(None);
+        }
+        let stored = self.cluster.get(ObjectKind::ClusterNetwork, None)?;
+        let mode = |object: &Object| {
+            if let Object::ClusterNetwork(it) = object { it.spec.authentication } else { None }
+        };
+        if !stored.is_empty() {
+            return Ok(Some(Authentication::of_cluster(stored.iter().map(mode)))
+                .filter(|it| *it == Authentication::NodeKeys));
+        }
+        self.answer(Needs::NOTHING, |view| {
+            let mut peers = view.state.world().peers.iter();
+            let needs_password = view.installation.has_password()
+                || peers.any(|peer| {
+                    !peer.supports_node_keys() || peer.health.as_ref().is_some_and(|it| it.has_password)
+                });
+            Ok(Some(if needs_password { Authentication::Password } else { Authentication::NodeKeys }))
+        })
     }
 
     fn delete(&self, kind: ObjectKind, name: String) -> Result<Applied, Failure> {

@@ -11,6 +11,7 @@ use crate::installation::Installation;
 pub(super) fn is_risky(old: &Network, new: &Network) -> bool {
     (old.attachment, old.vxlan, old.encryption, &old.paths, &old.pools, old.fabric, old.is_segment())
         != (new.attachment, new.vxlan, new.encryption, &new.paths, &new.pools, new.fabric, new.is_segment())
+        || old.authentication != new.authentication
 }
 
 /// Returns why the change from `old` to `new` needs confirmation, or `None` if it is safe. Call after the initial sync.

@@ -21,7 +21,7 @@ use serde::Deserialize;
 use tartan_decide::ServiceSettings;
 use tartan_http::{Listen, NotLocal};
 use tartan_kernel::sysctl;
-use tartan_model::{ChoiceError, Cidr, Cipher, NodeName, Port, SleeveEnd, UplinkChoice};
+use tartan_model::{ChoiceError, Cidr, Cipher, NodeName, Port, SleeveEnd, UplinkChoice, WireGuardEnd};
 use tartan_objects::secret;
 
 pub use containers::ContainerConfig;
@@ -145,6 +145,9 @@ struct Flags {
     /// 8473]
     #[arg(long, env = "TARTAN_SLEEVE_PORT", value_name = "PORT")]
     sleeve_port: Option<Port>,
+    /// The UDP port for the path `wireguard`. It may differ between nodes [default: 8477]
+    #[arg(long, env = "TARTAN_WIREGUARD_PORT", value_name = "PORT")]
+    wireguard_port: Option<Port>,
     /// The backend of the anti-spoofing guards. `bpf`: BPF programs where the kernel supports them (since Linux 6.4),
     /// nftables rules elsewhere. `nftables`: always nftables rules. The former names `programs` and `rules` are accepted
     /// [default: `bpf`]
@@ -194,6 +197,7 @@ struct File {
     password_file: Option<PathBuf>,
     cipher: Option<Cipher>,
     sleeve_port: Option<Port>,
+    wireguard_port: Option<Port>,
     guards: Option<Guards>,
     cni_config_dir: Option<PathBuf>,
     docker_socket: Option<String>,
@@ -260,6 +264,8 @@ pub struct Config {
     pub cipher: Option<Cipher>,
     /// The UDP port of the sleeve, the userspace tunnel.
     pub sleeve_port: Port,
+    /// The UDP port of the WireGuard device.
+    pub wireguard_port: Port,
     /// The backend of the anti-spoofing guards.
     pub guards: Guards,
     /// The directory to which the agent writes its CNI configuration, or `None` if it writes none.
@@ -400,6 +406,7 @@ impl Config {
                 .unwrap_or_else(|| secret::CLUSTER_PASSWORD.into()),
             cipher: flags.cipher.or(file.cipher),
             sleeve_port: flags.sleeve_port.or(file.sleeve_port).unwrap_or(SleeveEnd::PORT),
+            wireguard_port: flags.wireguard_port.or(file.wireguard_port).unwrap_or(WireGuardEnd::PORT),
             guards: flags.guards.or(file.guards).unwrap_or_default(),
             cni_config_dir: flags.cni_config_dir.or(file.cni_config_dir),
             containers,

@@ -1,4 +1,4 @@
-//! The node's static key, which identifies it to other nodes in handshakes.
+//! The node's private keys, which identify it to other nodes in handshakes and in WireGuard.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -17,10 +17,17 @@ const KEY: &str = "sleeve.key";
 /// # Errors
 /// Fails if the file cannot be read or written, or does not contain a valid key.
 pub(crate) fn identity(state_dir: &Path) -> anyhow::Result<Identity> {
-    let path = state_dir.join(KEY);
-    match fs::read(&path).map(Zeroizing::new) {
+    Ok(Identity::new(*private_key(&state_dir.join(KEY))?))
+}
+
+/// Reads an X25519 private key, or generates and saves one if the file is missing.
+///
+/// # Errors
+/// Fails like [`identity`].
+pub(crate) fn private_key(path: &Path) -> anyhow::Result<Zeroizing<[u8; 32]>> {
+    match fs::read(path).map(Zeroizing::new) {
         Ok(bytes) => match <[u8; 32]>::try_from(bytes.as_slice()) {
-            Ok(private) => Ok(Identity::new(private)),
+            Ok(private) => Ok(Zeroizing::new(private)),
             Err(_) => bail!(
                 "{} is not a valid key: expected 32 bytes; remove it to generate a new one",
                 path.display()
@@ -29,9 +36,9 @@ pub(crate) fn identity(state_dir: &Path) -> anyhow::Result<Identity> {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             let mut private = Zeroizing::new([0; 32]);
             random(private.as_mut_slice())?;
-            tartan_files::replace(&path, private.as_slice(), 0o600)
+            tartan_files::replace(path, private.as_slice(), 0o600)
                 .with_context(|| format!("cannot write {}", path.display()))?;
-            Ok(Identity::new(*private))
+            Ok(private)
         }
         Err(error) => Err(error).with_context(|| format!("cannot read {}", path.display())),
     }

@@ -5,7 +5,7 @@ mod password;
 
 use tartan_handshake::{ClusterId, PasswordFile, PasswordKeys};
 
-pub(crate) use identity::identity;
+pub(crate) use identity::{identity, private_key};
 pub(crate) use password::Passwords;
 
 /// Derives a cluster's keys from the passwords. This takes 40 ms of CPU per password, and 20 MB of heap that only

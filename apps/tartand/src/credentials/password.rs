@@ -45,6 +45,12 @@ impl Passwords {
         self.failure.as_deref()
     }
 
+    /// Reads the file if it exists, for a node that needs no password. Nothing about it counts as a failure.
+    pub(crate) fn read_optional(&mut self) {
+        self.known = read(&self.path).ok().or(self.known.take());
+        self.failure = None;
+    }
+
     /// Reads the file. If it is missing or invalid, as during a replacement, the previous passwords stay in use.
     pub(crate) fn read(&mut self) {
         let failure = match read(&self.path) {

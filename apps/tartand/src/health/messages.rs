@@ -110,6 +110,7 @@ pub(super) fn path_phrase(path: Path) -> &'static str {
     match path {
         Path::Direct => "on the direct path",
         Path::Vxlan => "through vxlan",
+        Path::WireGuard => "through wireguard",
         Path::Sleeve => "through the sleeve",
         Path::Relay => "through the sleeve via a relay node",
     }

@@ -268,7 +268,9 @@ impl<K: NodeKernel> KernelSync<K> {
         // standalone node, so removing its leftovers is safe.
         let is_alone = || {
             let is_tunnel = |row: &Row| match row {
-                Row::Link(link) => matches!(link.kind, LinkKind::Vxlan { .. } | LinkKind::Tun),
+                Row::Link(link) => {
+                    matches!(link.kind, LinkKind::Vxlan { .. } | LinkKind::Tun | LinkKind::WireGuard)
+                }
                 _ => false,
             };
             let rows = &self.view.rows;

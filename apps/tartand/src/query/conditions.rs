@@ -11,7 +11,7 @@ use crate::query::peers::Peers;
 
 impl View<'_> {
     /// Returns the components, in the order in which their conditions are shown: causes before their effects.
-    fn components(&self) -> [&dyn Monitored; 15] {
+    fn components(&self) -> [&dyn Monitored; 16] {
         let View {
             cluster,
             state,
@@ -19,6 +19,7 @@ impl View<'_> {
             routing,
             services,
             tunnel,
+            wireguard,
             installation,
             prober,
             conntrack,
@@ -37,6 +38,7 @@ impl View<'_> {
             routing,
             services,
             tunnel,
+            wireguard,
             installation,
             prober,
             conntrack,

@@ -6,7 +6,9 @@ use std::net::IpAddr;
 
 use tartan_api::verb::ConditionRow;
 use tartan_decide::{NodeFacts, query};
-use tartan_model::{Code, CutTraffic, Family, HealthState, HealthSummary, Node, NodeCondition, NodeId};
+use tartan_model::{
+    Authentication, Code, CutTraffic, Family, HealthState, HealthSummary, Node, NodeCondition, NodeId,
+};
 use tartan_probe::Health;
 
 use crate::cluster::Members;
@@ -128,6 +130,7 @@ impl<'a> ClusterHealth<'a> {
         let world = self.view.state.world();
         let peer = world.peers.get(node);
         let has_key = peer.and_then(|peer| peer.sleeve?.key).map(|_| true);
+        let has_key = has_key.filter(|_| world.networks.authentication() == Authentication::Password);
         let has_password = match *node == world.local.id() {
             true => Some(self.view.installation.has_password()),
             false => peer.and_then(|peer| Some(peer.health.as_ref()?.has_password)),

@@ -42,6 +42,7 @@ use crate::reply::failure;
 use crate::routing::Routing;
 use crate::state::{NodeState, time_of, time_of_millis};
 use crate::tunnel::{PasswordTrial, Tunnel};
+use crate::wireguard::WireGuard;
 
 /// Read-only access to everything that the agent knows, at the end of an event loop iteration.
 pub struct View<'a> {
@@ -59,6 +60,7 @@ pub struct View<'a> {
     pub(crate) denials: &'a DenialLog,
     pub(crate) flows: &'a FlowLog,
     pub(crate) lookups: &'a Lookups,
+    pub(crate) wireguard: &'a WireGuard,
     pub(crate) installation: &'a Installation,
     pub(crate) now: Instant,
 }

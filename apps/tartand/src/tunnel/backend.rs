@@ -20,6 +20,8 @@ pub enum TunnelEvent {
     Peer(NodeId, PeerStatus),
     /// A password was removed from the file, so the IPsec keys inherited from the previous agent must be retired.
     PasswordWithdrawn,
+    /// The node at this peer's address now has another public key, so all IPsec keys for the address must be removed.
+    KeyReplaced(NodeId),
 }
 
 /// The status of this node's userspace tunnel (the sleeve).

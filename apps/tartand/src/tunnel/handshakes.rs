@@ -18,22 +18,23 @@ use crate::node::random;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The password keys with which this node authenticates in a cluster, and its IPsec capability.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Credentials {
     pub(super) cluster: ClusterId,
-    pub(super) passwords: PasswordKeys,
+    /// `None` if the node has no password.
+    pub(super) passwords: Option<PasswordKeys>,
     /// True if the kernel can encrypt VXLAN with IPsec (ESP).
     pub(super) has_esp: bool,
 }
 
 /// Derives keys from the passwords in a new thread, and passes the result to `take`.
 pub(super) fn derive(
-    file: PasswordFile,
+    file: Option<PasswordFile>,
     cluster: String,
     take: impl FnOnce(Result<Credentials, String>) + Send + 'static,
 ) {
     in_thread("tunnel-keys", move || {
-        let derived = password_keys(&file, &cluster);
+        let derived = file.map(|file| password_keys(&file, &cluster)).transpose();
         trim_heap();
         let ready = derived.and_then(|passwords| {
             Ok(Credentials { cluster: cluster.parse()?, passwords, has_esp: has_esp() })

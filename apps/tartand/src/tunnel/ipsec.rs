@@ -58,6 +58,11 @@ impl PeerIpsec {
         self.esp.stop(now);
     }
 
+    /// Removes all keys at once. The negotiated keys stay recorded, so that they are never installed again.
+    pub(super) fn revoke(&mut self) {
+        self.esp.revoke();
+    }
+
     fn agree(&mut self, Agreement { keys, .. }: &Agreement) {
         let direction = |keys: &DirectionKeys| EspDirection { spi: keys.spi, key: EspKey::new(keys.esp) };
         self.esp.agree(direction(&keys.receive), direction(&keys.send));

@@ -397,7 +397,14 @@ mod tests {
                 let peers = [(id(other), peer)].into();
                 let addresses = vec![address(end).ip()];
                 let has_segment = false;
-                let setup = SleeveSetup { encryption, addresses, mtu: Mtu::ETHERNET, peers, has_segment };
+                let setup = SleeveSetup {
+                    encryption,
+                    authentication: tartan_model::Authentication::Password,
+                    addresses,
+                    mtu: Mtu::ETHERNET,
+                    peers,
+                    has_segment,
+                };
                 let mut keeper = PeerSupervisor::new(setup, BTreeMap::new());
                 let config = Config {
                     node: id(end),

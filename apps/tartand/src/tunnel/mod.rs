@@ -118,6 +118,13 @@ impl Tunnel {
                 self.changed.insert(id);
             }
             TunnelEvent::PasswordWithdrawn => self.ends_inherited_keys = true,
+            TunnelEvent::KeyReplaced(id) => {
+                if let Some(peer) = self.peers.get_mut(&id) {
+                    peer.ipsec.iter_mut().for_each(PeerIpsec::revoke);
+                    peer.is_unsettled = true;
+                    self.changed.insert(id);
+                }
+            }
         }
     }
 
@@ -164,6 +171,8 @@ impl Tunnel {
             let is_known = self.setup.as_ref().is_some_and(|setup| setup.peers.contains_key(&id));
             if !is_known {
                 peer.end(moment);
+                // A node that was removed from the cluster gets no time for packets in flight.
+                peer.ipsec.take_if(|_| world.peers.get(&id).is_none());
             }
             let rows = peer.follow(&self.vxlan_ports, moment);
             if !is_known && rows.is_empty() {

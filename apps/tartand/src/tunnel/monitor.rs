@@ -13,6 +13,10 @@ impl Monitored for Tunnel {
         if world.networks.needs_sleeve() {
             sleeve_failures(world, self.status(), out);
         }
+        // Only the two nodes with the key are unhealthy. Others report that they have no keys for them.
+        let own =
+            world.peers.get(&world.local.id()).filter(|_| world.networks.encryption() != Encryption::Off);
+        out.add_each(Code::NodeKeyShared, own.and_then(|own| query::shared_key(world, own)));
         if out.includes(Severity::Degraded) {
             unencrypted_peers(world, out);
         }

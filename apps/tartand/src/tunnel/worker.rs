@@ -1,5 +1,6 @@
 //! The logic of the tunnel thread: opens the tunnel, drives the [`PeerSupervisor`], and polls the password file.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::mpsc::Sender;
@@ -7,10 +8,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use tartan_api::rpc::FailureCode;
-use tartan_decide::SleeveSetup;
-use tartan_handshake::{ClusterId, Config, Identity, Moment, PasswordFile};
+use tartan_decide::{SleevePeer, SleeveSetup};
+use tartan_handshake::{ClusterId, Config, Identity, Moment, PasswordFile, PasswordKeys};
 use tartan_io_tunnel::Tunnel;
-use tartan_model::{Cipher, Encryption, NodeId, Port, SleeveEnd};
+use tartan_model::{Authentication, Cipher, Encryption, NodeId, Port, SleeveEnd};
 use tartan_tunnel::Event;
 use tracing::{error, info, warn};
 
@@ -81,7 +82,9 @@ pub(super) struct Worker {
     poll_at: Moment,
     cluster: Option<Arc<dyn ClusterBackend>>,
     /// The passwords and cluster ID from which keys were last derived.
-    key_source: Option<(PasswordFile, String)>,
+    key_source: Option<(Option<PasswordFile>, String)>,
+    /// The result of the last derivation.
+    credentials: Option<Credentials>,
     /// True while a background thread is deriving keys.
     is_deriving: bool,
     /// The cluster ID with which the handshake engine was started.
@@ -116,6 +119,7 @@ impl Worker {
             poll_at: Moment::ZERO,
             cluster: None,
             key_source: None,
+            credentials: None,
             is_deriving: false,
             handshake_cluster: None,
             tests: Vec::new(),
@@ -169,7 +173,10 @@ impl Worker {
                 // Reread the password file now, because it may have changed during the key derivation.
                 self.poll_at = now;
                 match made {
-                    Ok(credentials) => self.take_credentials(credentials),
+                    Ok(credentials) => {
+                        self.credentials = Some(credentials);
+                        self.use_credentials();
+                    }
                     Err(reason) => {
                         warn!("cannot derive keys, so nothing is encrypted: {reason}");
                         (self.key_source, self.poll_at) = (None, now + RETRY_DELAY);
@@ -196,7 +203,12 @@ impl Worker {
         if self.tests.is_empty() || self.is_deriving {
             return;
         }
+        let uses_node_keys = self.authentication() == Authentication::NodeKeys;
         let answer = match self.keeper.as_mut().filter(|keeper| keeper.has_begun()) {
+            _ if uses_node_keys => Err(failure(
+                FailureCode::Invalid,
+                "nodes authenticate by their keys, so no password is in use; to use one, set `authentication: password`",
+            )),
             Some(keeper) if !self.is_testing => {
                 keeper.test_passwords();
                 self.is_testing = true;
@@ -255,6 +267,12 @@ impl Worker {
 
     fn set(&mut self, setup: Option<SleeveSetup>) {
         let now = self.now();
+        if let Some((before, after)) = self.memory.setup.as_ref().zip(setup.as_ref()) {
+            for peer in replaced_keys(before, after) {
+                (self.sink)(TunnelEvent::KeyReplaced(peer));
+            }
+        }
+        let authentication = self.authentication();
         self.remember(setup.as_ref(), now);
         let before = self.keeper.as_ref().map(PeerSupervisor::setup);
         if before.map(|it| it.encryption) != setup.as_ref().map(|it| it.encryption) {
@@ -274,6 +292,22 @@ impl Worker {
             Some(keeper) => keeper.set(setup, now),
             None => self.keeper = Some(PeerSupervisor::new(setup, self.memory.pins.clone())),
         }
+        if authentication != self.authentication() {
+            // A password that has just been installed must be read first. Its keys are used when they are derived.
+            self.poll(now);
+            if self.handshake_cluster.is_some() && !self.is_deriving {
+                self.use_credentials();
+            }
+        }
+    }
+
+    fn authentication(&self) -> Authentication {
+        self.memory.setup.as_ref().map(|setup| setup.authentication).unwrap_or_default()
+    }
+
+    /// Returns true if the node has what it needs to authenticate, apart from its own key.
+    fn can_authenticate(&self) -> bool {
+        self.authentication() == Authentication::NodeKeys || self.passwords.known().is_some()
     }
 
     /// Saves the setup for the next agent. A stricter encryption setting is written to disk before it takes effect,
@@ -284,7 +318,9 @@ impl Worker {
             return;
         }
         let encryption = |setup: Option<&SleeveSetup>| setup.map(|it| it.encryption).unwrap_or_default();
-        let is_stricter = encryption(setup) > encryption(self.memory.setup.as_ref());
+        let begins_password = setup.is_some_and(|it| it.authentication == Authentication::Password)
+            && self.authentication() == Authentication::NodeKeys;
+        let is_stricter = begins_password || encryption(setup) > encryption(self.memory.setup.as_ref());
         self.memory.setup = setup.cloned();
         if !is_stricter {
             self.save_at.get_or_insert(now + SAVE_DELAY);
@@ -339,13 +375,16 @@ impl Worker {
         if keeper.setup().encryption == Encryption::Off {
             return;
         }
-        self.passwords.read();
-        let has_key = self.passwords.known().is_some() && self.has_key();
+        match self.authentication() {
+            Authentication::Password => self.passwords.read(),
+            Authentication::NodeKeys => self.passwords.read_optional(),
+        }
+        let has_key = self.can_authenticate() && self.has_key();
         if let Some(cluster) = self.cluster.take() {
             let (inputs, known) = (self.inputs.clone(), self.memory.cluster.clone());
             handshakes::request_cluster_id(cluster, known, move |id| drop(inputs.send(Input::Cluster(id))));
         }
-        let wanted = self.passwords.known().cloned().zip(self.memory.cluster.clone());
+        let wanted = self.memory.cluster.clone().map(|cluster| (self.passwords.known().cloned(), cluster));
         // Run only one key derivation at a time, so that the result for the latest passwords arrives last.
         let is_due = has_key && !self.is_deriving && wanted != self.key_source;
         if let Some((file, cluster)) = wanted.clone().filter(|_| is_due) {
@@ -370,20 +409,26 @@ impl Worker {
         self.identity.insert(read).is_ok()
     }
 
-    fn take_credentials(&mut self, credentials: Credentials) {
-        let now = self.now();
+    /// Gives the handshakes the keys for the current way of authenticating.
+    fn use_credentials(&mut self) {
+        let (now, authentication) = (self.now(), self.authentication());
         let (Some(keeper), Some(Ok(identity))) = (&mut self.keeper, &self.identity) else { return };
-        let Credentials { cluster, passwords, has_esp } = credentials;
+        let Some(Credentials { cluster, passwords, has_esp }) = self.credentials.clone() else { return };
+        let (mut seed, mut unshared) = ([0; 32], [0; 32]);
+        if let Err(error) = random(&mut seed).and_then(|()| random(&mut unshared)) {
+            warn!("nothing is encrypted: {error:#}");
+            (self.key_source, self.poll_at) = (None, now + RETRY_DELAY);
+            return;
+        }
+        let passwords = match authentication {
+            Authentication::NodeKeys => PasswordKeys::for_node_keys(passwords.as_ref()),
+            // If the network switches to a password that this node lacks, its sessions must end all the same.
+            Authentication::Password => passwords.unwrap_or_else(|| PasswordKeys::unshared(unshared)),
+        };
         self.memory.passwords.note(&passwords, now);
         self.save_at = Some(now);
         if self.handshake_cluster.as_ref() == Some(&cluster) {
             keeper.set_passwords(passwords, now);
-            return;
-        }
-        let mut seed = [0; 32];
-        if let Err(error) = random(&mut seed) {
-            warn!("nothing is encrypted: {error:#}");
-            (self.key_source, self.poll_at) = (None, now + RETRY_DELAY);
             return;
         }
         let config = Config {
@@ -426,7 +471,7 @@ impl Worker {
 
     fn report_status(&mut self) {
         let (key, key_failure) = match &self.identity {
-            Some(Ok(identity)) => (Some(identity.public()), None),
+            Some(Ok(identity)) => (self.can_authenticate().then(|| identity.public()), None),
             Some(Err(reason)) => (None, Some(reason.clone())),
             None => (None, None),
         };
@@ -439,6 +484,22 @@ impl Worker {
             (self.sink)(TunnelEvent::Status(status));
         }
     }
+}
+
+/// Returns the peers whose address had another public key before. The kernel knows IPsec keys only by address.
+fn replaced_keys(before: &SleeveSetup, after: &SleeveSetup) -> Vec<NodeId> {
+    let key_at = |peer: &SleevePeer| Some((peer.address, peer.key?));
+    let known: BTreeMap<_, _> = before.peers.values().filter_map(key_at).collect();
+    let is_replaced = |peer: &SleevePeer| {
+        key_at(peer).is_some_and(|(address, key)| known.get(&address).is_some_and(|old| *old != key))
+    };
+    // Nodes behind NAT can share an address, but they do not use IPsec.
+    after
+        .peers
+        .iter()
+        .filter(|(_, peer)| peer.ipsec_from.is_some() && is_replaced(peer))
+        .map(|(id, _)| *id)
+        .collect()
 }
 
 #[cfg(test)]
@@ -466,8 +527,15 @@ mod tests {
     }
 
     fn setup(encryption: Encryption) -> Option<SleeveSetup> {
-        let (addresses, peers) = Default::default();
-        Some(SleeveSetup { encryption, addresses, mtu: Mtu::ETHERNET, peers, has_segment: false })
+        let (authentication, addresses, peers) = Default::default();
+        Some(SleeveSetup {
+            encryption,
+            authentication,
+            addresses,
+            mtu: Mtu::ETHERNET,
+            peers,
+            has_segment: false,
+        })
     }
 
     #[test]

@@ -57,7 +57,7 @@ pub(super) fn set_path_state(world: &mut World, peer: NodeId, path: Path, state:
     match path {
         // Without the record, a restarted agent would use the broken path until its own probes detect the fault.
         // Partial loss is not recorded, because older releases could not read it.
-        Path::Direct | Path::Vxlan => {
+        Path::Direct | Path::Vxlan | Path::WireGuard => {
             effects.records.push(Record::PathFault(
                 peer,
                 path,
@@ -95,6 +95,7 @@ pub(super) fn set_node(world: &mut World, id: NodeId, new: Option<Node>) -> Effe
         if node.knows < KNOWN_KINDS {
             world.policy.invalidate_warnings();
         }
+        scopes.extend(world.peers.sharing_key(node).map(Scope::Peer));
         for address in &node.public_addresses {
             scopes.extend(world.peers.sharing_address(*address, id).map(Scope::Peer));
         }

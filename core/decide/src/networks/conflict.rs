@@ -3,7 +3,9 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use tartan_model::{Attachment, Cidr, Encryption, InterfaceAddress, NetworkName, Path, Pool, Vni};
+use tartan_model::{
+    Attachment, Authentication, Cidr, Encryption, InterfaceAddress, NetworkName, Path, Pool, Vni,
+};
 use tartan_objects::calico::IpPool;
 use tartan_objects::network::Network;
 use thiserror::Error;
@@ -94,12 +96,21 @@ pub enum Conflict {
          spec.paths, or set attachment: routed"
     )]
     DirectInSegment,
+    #[error("a mesh needs its password, which protects its store; remove `authentication: nodeKeys`")]
+    NodeKeysInMesh,
+    #[error(
+        "the path wireguard needs node keys; set `authentication: nodeKeys`, and `password` in no network, or remove the path"
+    )]
+    WireGuardWithPassword,
 }
 
 /// Returns the first conflict that applying these networks and IPPools would cause, with the underlay of any node or
 /// with another network. Existing pools are not checked against the underlay: if a node joined later with an
 /// overlapping subnet, the node has to change.
 pub fn conflicts(world: &World, networks: &[Network], pools: &[IpPool]) -> Option<(NetworkName, Conflict)> {
+    if let Some(conflict) = authentication_conflict(world, networks) {
+        return Some(conflict);
+    }
     let mut objects = ip_pools(&world.objects);
     objects.extend(pools.iter().map(|pool| (&pool.metadata.name, pool)));
     let after = world.networks.compose(networks, &objects, (&world.local, &world.objects, &world.ipam));
@@ -112,6 +123,23 @@ pub fn conflicts(world: &World, networks: &[Network], pools: &[IpPool]) -> Optio
         let conflict = proposed_conflict(world, network, others).or_else(ip_pool_overlap)?;
         Some((network.name.clone(), conflict))
     })
+}
+
+/// Returns a network whose paths or store do not fit the way in which nodes would authenticate.
+fn authentication_conflict(world: &World, applied: &[Network]) -> Option<(NetworkName, Conflict)> {
+    let with_keys = applied.iter().find(|network| network.authentication == Some(Authentication::NodeKeys));
+    if let Some(network) = with_keys.filter(|_| world.local.gossip_port().is_some()) {
+        return Some((network.name.clone(), Conflict::NodeKeysInMesh));
+    }
+    let others =
+        || world.networks.iter().filter(|other| applied.iter().all(|network| network.name != other.name));
+    let mode =
+        Authentication::of_cluster(applied.iter().chain(others()).map(|network| network.authentication));
+    // A fallback ends by itself.
+    let mut listing =
+        applied.iter().chain(others().filter(|other| !other.wireguard_fallback && !applied.is_empty()));
+    let network = listing.find(|network| network.paths.contains(&Path::WireGuard))?;
+    (mode == Authentication::Password).then(|| (network.name.clone(), Conflict::WireGuardWithPassword))
 }
 
 /// Returns the conflict between an IPPool and the underlay, the store or the Services, if a network would take addresses from the pool.

@@ -102,11 +102,14 @@ impl<'a> UsedPools<'a> {
         if used.is_empty() {
             return network;
         }
-        // An IPPool only chooses between direct routes and VXLAN. The paths through the agent's userspace tunnel come from the network.
-        let by_agents = network.paths.iter().copied().filter(|path| path.properties().is_userspace);
+        // An IPPool only chooses between direct routes and VXLAN. The other paths come from the network, and WireGuard stays first.
+        let first = network.paths.first().copied().filter(|path| *path == Path::WireGuard);
+        let is_later = |path: &Path| !matches!(path, Path::Direct | Path::Vxlan) && Some(*path) != first;
+        let later = network.paths.iter().copied().filter(is_later);
         let options = |UsedPool { pool, spec, .. }: &UsedPool<'_>| {
             let paths = spec.paths();
-            let paths = paths.map(|paths| paths.into_iter().chain(by_agents.clone()).collect::<Vec<_>>());
+            let paths =
+                paths.map(|paths| first.into_iter().chain(paths).chain(later.clone()).collect::<Vec<_>>());
             let options = PoolOptions {
                 paths: paths.unwrap_or_else(|| network.paths.clone()),
                 masquerade: spec.nat_outgoing,
@@ -120,7 +123,7 @@ impl<'a> UsedPools<'a> {
         Network {
             pools: used.iter().map(|pool| pool.on_node(labels, network.attachment)).collect(),
             pool_options,
-            paths: paths.into_iter().collect(),
+            paths: first.into_iter().chain(paths.into_iter().filter(|path| Some(*path) != first)).collect(),
             ..network
         }
     }

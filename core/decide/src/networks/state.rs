@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use tartan_model::{Cidr, Encryption, IfName, InterfaceAddress, NetworkName, NoUplink, Path};
+use tartan_model::{Authentication, Cidr, Encryption, IfName, InterfaceAddress, NetworkName, NoUplink, Path};
 use tartan_objects::calico::{
     GLOBAL, IpReservation, IpamConfiguration, IpamConfigurationSpec, ReservedRange,
 };
@@ -112,6 +112,17 @@ impl Networks {
         self.iter().map(|network| network.encryption).max().unwrap_or_default()
     }
 
+    /// Returns how nodes prove their identity. It applies to all networks.
+    pub fn authentication(&self) -> Authentication {
+        Authentication::of_cluster(self.iter().map(|network| network.authentication))
+    }
+
+    /// Returns true if a network allows the path `wireguard`.
+    pub fn needs_wireguard(&self) -> bool {
+        self.authentication() == Authentication::NodeKeys
+            && self.iter().any(|network| network.paths.contains(&Path::WireGuard))
+    }
+
     pub(crate) fn is_encrypted(&self) -> bool {
         self.encryption() != Encryption::Off
     }
@@ -190,7 +201,13 @@ impl Networks {
             let network = if is_owner { pools.apply_to(network, &labels) } else { network };
             (name, with_pod_cidrs(network, local.pod_cidrs()))
         };
-        written.into_iter().map(compose).collect()
+        let mut all: BTreeMap<NetworkName, Network> = written.into_iter().map(compose).collect();
+        let has_node_keys =
+            Authentication::of_cluster(all.values().map(|it| it.authentication)) == Authentication::NodeKeys;
+        if has_node_keys && all.values().any(|network| network.encryption != Encryption::Off) {
+            all.values_mut().for_each(add_wireguard_fallback);
+        }
+        all
     }
 
     /// Stores a result of [`Networks::compose`], or removes a network. Returns the previous one.
@@ -234,5 +251,19 @@ impl Networks {
         let number = (0..).find(|number| !taken.contains(number))?;
         self.bridges.insert(name.clone(), number);
         Some(Record::Bridge(name, number))
+    }
+}
+
+/// Allows WireGuard after the kernel's other paths and before the sleeve, if the network has `wireguardFallback`.
+fn add_wireguard_fallback(network: &mut Network) {
+    if !network.wireguard_fallback || network.is_segment() {
+        return;
+    }
+    for paths in network.pool_options.values_mut().map(|pool| &mut pool.paths).chain([&mut network.paths]) {
+        let place = paths.iter().position(|path| path.properties().is_userspace).unwrap_or(paths.len());
+        // A list that begins with the sleeve asks for the sleeve.
+        if place > 0 && !paths.contains(&Path::WireGuard) {
+            paths.insert(place, Path::WireGuard);
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! The state of encryption with each peer, and the routes that keep packets from leaving unencrypted.
 
-use tartan_model::{Cidr, Cipher, Encryption, NetworkName, Node, NodeId, Path};
+use tartan_model::{Authentication, Cidr, Cipher, Encryption, NetworkName, Node, NodeId, Path};
 use tartan_objects::network::Network;
 
 use crate::World;
@@ -11,8 +11,8 @@ pub(crate) struct KeyState<'a> {
     /// After encryption is disabled, this is `Preferred` until the peer has learned of the change, too.
     pub(super) encryption: Encryption,
     pub(super) has_keys: bool,
-    /// A message if this node or the peer has no password.
-    pub(super) no_password: Option<String>,
+    /// A message if this node or the peer publishes no usable key, for example because it has no password.
+    pub(super) no_key: Option<String>,
     pub(super) tunnel: Option<&'a PeerEncryption>,
     /// The paths that the network's configuration lists.
     pub(super) paths: &'a [Path],
@@ -26,15 +26,20 @@ impl<'a> KeyState<'a> {
             wanted => wanted,
         };
         let ends = [(world.local.name(), world.local.sleeve()), (&peer.name, peer.sleeve)];
-        let no_password = ends.into_iter().find(|(_, end)| end.is_none_or(|end| end.key.is_none()));
-        let no_password = no_password.map(|(node, _)| {
-            format!("{node} has no password; `tartan status` on that node shows the password file")
+        let without = ends.into_iter().find(|(_, end)| end.is_none_or(|end| end.key.is_none()));
+        let no_key = without.map(|(node, _)| match world.networks.authentication() {
+            Authentication::Password => {
+                format!("{node} has no password; `tartan status` on that node shows the password file")
+            }
+            Authentication::NodeKeys => {
+                format!("{node} has published no key; `tartan status` on that node shows why")
+            }
         });
         KeyState {
             peer,
             encryption,
             has_keys,
-            no_password,
+            no_key: no_key.or_else(|| shared_key(world, peer)),
             tunnel: world.peers.encryption_state(&peer.id),
             paths,
         }
@@ -43,7 +48,7 @@ impl<'a> KeyState<'a> {
     /// Returns true if packets to the peer are sent unencrypted, whichever path they take.
     pub(super) fn is_plain(&self) -> bool {
         self.encryption == Encryption::Off
-            || self.encryption == Encryption::Preferred && self.no_password.is_some()
+            || self.encryption == Encryption::Preferred && self.no_key.is_some()
     }
 
     /// Returns true if the sleeve is allowed only because it can always encrypt.
@@ -63,6 +68,19 @@ pub struct PeerEncryption {
     pub vxlan: Option<Cipher>,
     /// The reason why IPsec is unavailable.
     pub no_ipsec: Option<String>,
+}
+
+/// Returns a message if nodes are identified by their keys, and another node publishes a key of this one. Both are then refused.
+pub fn shared_key(world: &World, node: &Node) -> Option<String> {
+    let other = world.peers.sharing_key(node).next()?;
+    (world.networks.authentication() == Authentication::NodeKeys).then(|| {
+        format!(
+            "{} and {} publish the same key; remove the one that no longer exists, or delete sleeve.key and wireguard.key in \
+             one node's state directory and restart its agent",
+            node.name,
+            world.peers.name_of(&other)
+        )
+    })
 }
 
 /// Returns true if this node and a peer share keys. They keep the keys until both know that encryption is disabled.

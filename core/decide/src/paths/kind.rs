@@ -19,7 +19,7 @@ pub(crate) trait PathKind {
     }
 
     /// Returns the cipher that the path uses, given the state of encryption with a peer.
-    fn cipher(&self, _: &PeerEncryption) -> Option<Cipher> {
+    fn cipher(&self, _: Option<&PeerEncryption>) -> Option<Cipher> {
         None
     }
 
@@ -29,13 +29,14 @@ pub(crate) trait PathKind {
     /// Returns the link through which routed packets leave.
     fn device(&self, routes: &PeerRoutes, path: &SelectedPath) -> IfName;
 
-    /// Returns the MTU below which a route needs an MTU of its own, given that of the pods and that of the sleeve's device.
+    /// Returns the MTU below which a route needs an MTU of its own, given that of the pods and that of the devices that
+    /// all networks share.
     fn link_mtu(
         &self,
         network: &Network,
         own: &Node,
         pods: Mtu,
-        sleeve: &dyn Fn() -> Option<Mtu>,
+        shared: &dyn Fn() -> Option<Mtu>,
     ) -> Option<Mtu>;
 
     /// Returns the rows that route a peer's blocks. `mac` is the peer's MAC address inside tunnels.

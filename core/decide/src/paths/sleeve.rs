@@ -17,7 +17,7 @@ impl PathKind for Sleeve {
         {
             return None;
         }
-        let cause = keys.no_password.or_else(|| keys.tunnel?.no_keys.clone());
+        let cause = keys.no_key.or_else(|| keys.tunnel?.no_keys.clone());
         let cause = cause.unwrap_or_else(|| "the key exchange has not completed yet".into());
         Some(Reason::NoKeys { peer: keys.peer.name.clone(), cause })
     }
@@ -30,8 +30,8 @@ impl PathKind for Sleeve {
         }
     }
 
-    fn cipher(&self, state: &PeerEncryption) -> Option<Cipher> {
-        state.sleeve
+    fn cipher(&self, state: Option<&PeerEncryption>) -> Option<Cipher> {
+        state?.sleeve
     }
 
     fn carrier(&self, _: &World, _: &Network, peer: &Node, _: bool) -> Option<Carrier> {
@@ -47,10 +47,10 @@ impl PathKind for Sleeve {
         network: &Network,
         _: &Node,
         pods: Mtu,
-        sleeve: &dyn Fn() -> Option<Mtu>,
+        shared: &dyn Fn() -> Option<Mtu>,
     ) -> Option<Mtu> {
         // In a segment the outgoing link is the bridge.
-        if network.is_segment() { Some(pods) } else { sleeve() }
+        if network.is_segment() { Some(pods) } else { shared() }
     }
 
     fn rows(&self, routes: &PeerRoutes, _: &SelectedPath, _: Mac) -> Vec<Row> {

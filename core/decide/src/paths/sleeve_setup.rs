@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
-use tartan_model::{Cidr, Encryption, Family, Mac, Mtu, Node, NodeId, Path, PublicKey};
+use tartan_model::{Authentication, Cidr, Encryption, Family, Mac, Mtu, Node, NodeId, Path, PublicKey};
 use tartan_paths::SelectedPath;
 
 use crate::{World, paths, segment};
@@ -14,6 +14,8 @@ use crate::{World, paths, segment};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SleeveSetup {
     pub encryption: Encryption,
+    #[serde(default)]
+    pub authentication: Authentication,
     /// This node's source addresses, at most one for each family.
     pub addresses: Vec<IpAddr>,
     /// The MTU of the uplink.
@@ -47,7 +49,7 @@ pub struct SleevePeer {
     /// True if VXLAN with IPsec works. A key change is then complete only after the kernel has applied it, too. This
     /// ensures that the peer sends unencrypted packets only after the kernel's rules that drop them are removed.
     pub is_on_vxlan: bool,
-    /// True if the direct or VXLAN path to the peer loses packets, so that traffic may fall back to the sleeve.
+    /// True if a path through the kernel to the peer loses packets, so that traffic may fall back to the sleeve.
     #[serde(default)]
     pub is_fallback: bool,
     /// The MAC addresses in the segment that are behind this peer.
@@ -82,7 +84,15 @@ pub fn sleeve_setup(world: &World) -> Option<SleeveSetup> {
         Some((peer.id, SleevePeer { macs, gets_floods, may_relay, ..reached }))
     });
     let (encryption, peers) = (world.networks.encryption(), peers.collect());
-    Some(SleeveSetup { encryption, addresses, mtu: own.mtu, peers, has_segment: segment.is_some() })
+    let authentication = world.networks.authentication();
+    Some(SleeveSetup {
+        encryption,
+        authentication,
+        addresses,
+        mtu: own.mtu,
+        peers,
+        has_segment: segment.is_some(),
+    })
 }
 
 fn sleeve_peer(world: &World, own: &Node, peer: &Node) -> Option<SleevePeer> {
@@ -104,11 +114,11 @@ fn sleeve_peer(world: &World, own: &Node, peer: &Node) -> Option<SleevePeer> {
         is_behind_nat: has_nat && peer.translated_address(underlay.family).is_some(),
         is_hidden: is_hidden(peer),
         needs_keepalive: is_hidden(own),
-        key: end.key,
+        key: end.key.filter(|_| paths::encryption::shared_key(world, peer).is_none()),
         blocks: networks.flat_map(|network| world.ipam.served_blocks(network, &peer.id)).collect(),
         ipsec_from,
         is_on_vxlan: ipsec_from.is_some() && !fails(Path::Vxlan),
-        is_fallback: fails(Path::Direct) || fails(Path::Vxlan),
+        is_fallback: fails(Path::Direct) || fails(Path::Vxlan) || fails(Path::WireGuard),
         macs: Vec::new(),
         gets_floods: false,
         may_relay: false,

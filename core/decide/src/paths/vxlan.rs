@@ -19,8 +19,8 @@ impl PathKind for Vxlan {
         Some(Reason::NoIpsec { cause: keys.tunnel?.no_ipsec.clone().filter(|_| keys.has_keys)? })
     }
 
-    fn cipher(&self, state: &PeerEncryption) -> Option<Cipher> {
-        state.vxlan
+    fn cipher(&self, state: Option<&PeerEncryption>) -> Option<Cipher> {
+        state?.vxlan
     }
 
     fn carrier(&self, _: &World, network: &Network, _: &Node, is_encrypted: bool) -> Option<Carrier> {

@@ -125,7 +125,10 @@ pub(crate) fn cluster_ports(inputs: PolicyInputs<'_>) -> BTreeSet<(u8, Option<u1
     let vxlan = inputs.networks.vxlan_ports();
     let is_encrypted = inputs.networks.encryption() != Encryption::Off && !vxlan.is_empty();
     let sleeves = inputs.peers.iter().map(|peer| peer.sleeve).chain([inputs.local.sleeve()]).flatten();
-    let tunnels = vxlan.into_iter().chain(sleeves.map(|end| end.port.get()));
+    let wireguards =
+        inputs.peers.iter().map(|peer| peer.wireguard).chain([inputs.local.wireguard()]).flatten();
+    let ports = sleeves.map(|end| end.port).chain(wireguards.map(|end| end.port));
+    let tunnels = vxlan.into_iter().chain(ports.map(|port| port.get()));
     let mut all: BTreeSet<(u8, u16)> = tunnels.map(|port| (UDP, port)).collect();
     all.extend(inputs.local.gossip_port().iter().flat_map(|port| [(TCP, port.get()), (UDP, port.get())]));
     let has_address = inputs.local.uplink_addresses().next().is_some();

@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 
 use tartan_api::verb::ConditionRow;
 use tartan_model::{
-    Cidr, Encryption, HealthState, Names, Node, NodeId, NodeName, Path, PodName, Port, SleeveEnd,
+    Authentication, Cidr, Encryption, HealthState, Names, Node, NodeId, NodeName, Path, PodName, Port,
+    SleeveEnd,
 };
 use tartan_objects::network::Network;
 use tartan_paths::{Reason, SelectedPath};
@@ -157,20 +158,29 @@ impl NetworkChange<'_> {
             || pool_paths(old) != pool_paths(new)
     }
 
+    /// Returns true if traffic to a peer would be cut or lose its encryption, unless both nodes have a password.
+    fn begins_to_need_password(&self, peer: &Node) -> bool {
+        let uses_password = |world: &World| {
+            world.networks.authentication() == Authentication::Password || !peer.supports_node_keys()
+        };
+        let (before, after) = (self.before.networks.encryption(), self.after.networks.encryption());
+        let loses_node_keys = before.min(after) != Encryption::Off && !uses_password(self.before);
+        uses_password(self.after) && (loses_node_keys || after == Encryption::Required && before != after)
+    }
+
     fn missing_passwords(&self) -> Option<ConditionRow> {
-        let is_required = |world: &World| world.networks.encryption() == Encryption::Required;
-        let peers: Vec<&Node> = self.reached_peers().collect();
-        if is_required(self.before) || !is_required(self.after) || peers.is_empty() {
-            return None;
-        }
+        let peers: Vec<&Node> =
+            self.reached_peers().filter(|peer| self.begins_to_need_password(peer)).collect();
         let lacks = |id: &NodeId| (self.facts)(id).has_password == Some(false);
         let local = self.before.local.id();
         let cut = peers.iter().filter(|peer| lacks(&local) || lacks(&peer.id));
         let cut = Names::of(cut.map(|peer| &peer.name));
         let without = peers.iter().filter(|peer| lacks(&peer.id)).map(|peer| &peer.name);
         let without = Names::of(lacks(&local).then(|| self.before.local.name()).into_iter().chain(without));
+        let effect =
+            if self.after.networks.encryption() == Encryption::Required { "cut" } else { "stop encrypting" };
         let message = format!(
-            "would cut traffic to {cut}: no password on {without}; give every node the same password first"
+            "would {effect} traffic to {cut}: no password on {without}; give every node the same password first"
         );
         (cut.count() > 0).then(|| outage("NoPassword", message, cut.count()))
     }
@@ -238,9 +248,10 @@ impl NetworkChange<'_> {
             )
         };
         let down = those(&|facts| !facts.is_alive);
-        let needs_password = self.before.networks.encryption() != Encryption::Required
-            && self.after.networks.encryption() == Encryption::Required;
-        let old = those(&|facts| needs_password && facts.has_password.is_none());
+        let is_old = |peer: &&Node| {
+            self.begins_to_need_password(peer) && (self.facts)(&peer.id).has_password.is_none()
+        };
+        let old = Names::of(self.reached_peers().filter(is_old).map(|peer| &peer.name));
         let ill = those(&|facts| matches!(facts.state, HealthState::Degraded | HealthState::Unhealthy));
         let outages = [
             outage(
@@ -323,7 +334,8 @@ impl NetworkChange<'_> {
             (Path::Sleeve, None) => closed(self.sleeve_port),
             (Path::Sleeve, Some(end)) if own.sleeve.is_none() => untested(end.port),
             (Path::Sleeve, Some(_)) => Evidence::Works,
-            (Path::Relay, _) if self.is_in_use(peer, path) => Evidence::Works,
+            (Path::WireGuard | Path::Relay, _) if self.is_in_use(peer, path) => Evidence::Works,
+            (Path::WireGuard, _) => Evidence::Doubt("the path cannot be tested before it is in use".into()),
             (Path::Relay, _) => Evidence::Doubt("no relay is in use now".into()),
         }
     }
@@ -339,7 +351,7 @@ fn outage(code: &str, message: String, count: usize) -> ConditionRow {
 }
 
 /// Returns the settings of a network that users notice, each with its value as text.
-fn settings(world: &World, network: &Network) -> [(&'static str, String); 16] {
+fn settings(world: &World, network: &Network) -> [(&'static str, String); 17] {
     let word = |value: &dyn std::fmt::Debug| format!("{value:?}").to_lowercase();
     let list = |items: Vec<String>| format!("[{}]", items.join(", "));
     [
@@ -356,6 +368,11 @@ fn settings(world: &World, network: &Network) -> [(&'static str, String); 16] {
         ("masqueradeExempt", list(network.masquerade_exempt.iter().map(ToString::to_string).collect())),
         ("policy", network.policy.to_string()),
         ("encryption", word(&network.encryption)),
+        (
+            "authentication",
+            if network.authentication == Some(Authentication::NodeKeys) { "nodeKeys" } else { "password" }
+                .into(),
+        ),
         ("serviceMesh", network.service_mesh.to_string()),
         ("fastPath", word(&network.fast_path)),
         ("flowLog", network.flow_log.to_string()),

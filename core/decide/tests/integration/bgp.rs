@@ -24,6 +24,7 @@ fn node(number: u8) -> Node {
         knows: 0,
         health: None,
         loans: None,
+        wireguard: None,
     }
 }
 

@@ -55,6 +55,7 @@ pub(crate) fn node(n: u8, families: &[u8]) -> Node {
         knows: u32::from(n.is_multiple_of(2)),
         health: None,
         loans: None,
+        wireguard: None,
     }
 }
 

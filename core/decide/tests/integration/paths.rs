@@ -37,6 +37,7 @@ fn node(n: u8, addresses: &[&str]) -> Node {
         knows: 0,
         health: None,
         loans: None,
+        wireguard: None,
     }
 }
 

@@ -32,6 +32,7 @@ fn node(number: u8, address: &str) -> Node {
         knows: 0,
         health: None,
         loans: None,
+        wireguard: None,
     }
 }
 

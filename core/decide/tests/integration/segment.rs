@@ -40,6 +40,7 @@ fn node(n: u8) -> Node {
         knows: 0,
         health: None,
         loans: None,
+        wireguard: None,
     }
 }
 

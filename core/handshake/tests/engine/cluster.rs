@@ -12,6 +12,8 @@ use tartan_handshake::{
 use tartan_model::{Encryption, NodeId};
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
+/// Stands for `authentication: nodeKeys` in place of a password file. A password may follow after a space.
+pub(crate) const NODE_KEYS: &str = "node keys";
 const MILLISECOND: Duration = Duration::from_millis(1);
 
 /// What the wire does to handshakes, in percent of the datagrams. Packets of the data path always arrive.
@@ -39,7 +41,10 @@ pub(crate) fn passwords(file: &str) -> PasswordKeys {
         };
         ["old", "old\nnew", "new\nold", "new"].map(|file| (file, keys(file))).into()
     });
-    KEYS[file].clone()
+    match file.strip_prefix(NODE_KEYS) {
+        Some(password) => PasswordKeys::for_node_keys(KEYS.get(password.trim())),
+        None => KEYS[file].clone(),
+    }
 }
 
 /// One node.

@@ -8,6 +8,7 @@
 )]
 
 mod cluster;
+mod node_keys;
 mod strangers;
 
 use std::time::Duration;

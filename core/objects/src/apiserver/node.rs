@@ -115,6 +115,7 @@ mod tests {
                 knows: tartan_model::KNOWN_KINDS,
                 health: Some(Box::default()),
                 loans: None,
+                wireguard: None,
             },
             pod_cidrs: written.pod_cidrs(),
             bgp: written.bgp(),

@@ -16,6 +16,8 @@ const HEALTH: &str = "tartan.dev/health";
 /// The annotation with the node's address loans. Like [`HEALTH`], it is an annotation because Helm does not upgrade
 /// CRDs.
 const LOANS: &str = "tartan.dev/address-loans";
+/// The annotation with the node's WireGuard device, as JSON.
+const WIREGUARD: &str = "tartan.dev/wireguard";
 
 /// The object in which a node publishes information about itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,13 +52,15 @@ pub struct NodeStateSpec {
 }
 
 impl NodeState {
-    /// Returns the NodeState for a Node. The health and the address loans move from `spec` into annotations.
+    /// Returns the NodeState for a Node. The fields that an older CRD lacks move from `spec` into annotations.
     pub fn new(node: &KubeMeta, mut spec: NodeStateSpec) -> NodeState {
         let mut metadata = KubeMeta::owned_by(node, node.name.clone()).with_node_id(spec.node.id);
         let health = spec.node.health.take().and_then(|health| serde_json::to_string(&health).ok());
         metadata.annotations.extend(health.map(|health| (HEALTH.to_owned(), health)));
         let loans = spec.node.loans.take().and_then(|loans| serde_json::to_string(&loans).ok());
         metadata.annotations.extend(loans.map(|loans| (LOANS.to_owned(), loans)));
+        let wireguard = spec.node.wireguard.take().and_then(|end| serde_json::to_string(&end).ok());
+        metadata.annotations.extend(wireguard.map(|end| (WIREGUARD.to_owned(), end)));
         NodeState {
             api_version: ApiVersion::V1alpha1,
             kind: NodeStateKind::NodeState,
@@ -66,7 +70,7 @@ impl NodeState {
         }
     }
 
-    /// Returns the node, with the health and the loans that it has published.
+    /// Returns the node, with the fields that it has published in annotations.
     pub fn node(&self) -> Node {
         let text = self
             .metadata
@@ -76,7 +80,15 @@ impl NodeState {
         let health = text.and_then(|text| serde_json::from_str(text).ok());
         let loans = self.metadata.annotations.get(LOANS).filter(|_| self.spec.node.supports(Feature::Loans));
         let loans = loans.and_then(|text| serde_json::from_str(text).ok());
-        Node { health: health.map(HealthSummary::truncated).map(Box::new), loans, ..self.spec.node.clone() }
+        let wireguard =
+            self.metadata.annotations.get(WIREGUARD).filter(|_| self.spec.node.supports(Feature::WireGuard));
+        let wireguard = wireguard.and_then(|text| serde_json::from_str(text).ok());
+        Node {
+            health: health.map(HealthSummary::truncated).map(Box::new),
+            loans,
+            wireguard,
+            ..self.spec.node.clone()
+        }
     }
 
     /// Returns the equivalent Calico Node object, or `None` if the node has no BGP settings.

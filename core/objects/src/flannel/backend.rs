@@ -90,7 +90,15 @@ impl Backend {
                 }
                 Self::with_paths(vec!["sleeve"])
             }
-            Some("wireguard" | "ipsec") => Self::encrypted(&mut own, words),
+            Some("wireguard") => {
+                let says = "encryption: required, with the path wireguard and node keys. The store must not be gossip";
+                Self::encrypted(&mut own, words, "wireguard", says)
+            }
+            Some("ipsec") => {
+                let says = "encryption: required. Outside Kubernetes and etcd, give every node the same password first: \
+                            tartan encryption password";
+                Self::encrypted(&mut own, words, "vxlan", says)
+            }
             Some(other) => return Err(refused(&own, other)),
         };
         own.unknown(words);
@@ -101,18 +109,21 @@ impl Backend {
         Backend { paths, vni: Vni::ONE, port: VXLAN_PORT, mtu: None, encryption: None }
     }
 
-    /// Converts the backends `wireguard` and `ipsec`. Their settings are ignored, because Tartan derives keys from one
-    /// password and reads peers from the store.
-    fn encrypted(own: &mut Keys<'_>, words: &mut Vec<Note>) -> Backend {
-        let says =
-            "encryption: required. Give every node the same password first: tartan encryption password";
+    /// Converts the backends `wireguard` and `ipsec`. Their settings are ignored, because Tartan creates its own keys
+    /// and reads peers from the store.
+    fn encrypted(
+        own: &mut Keys<'_>,
+        words: &mut Vec<Note>,
+        path: &'static str,
+        says: &'static str,
+    ) -> Backend {
         own.add_note(words, "Type", says);
         for key in SETTINGS {
             if own.has(key) {
                 own.add_note(words, key, "ignored: Tartan does not need this key");
             }
         }
-        Backend { encryption: Some(Encryption::Required), ..Self::with_paths(vec!["vxlan"]) }
+        Backend { encryption: Some(Encryption::Required), ..Self::with_paths(vec![path]) }
     }
 
     fn vxlan(own: &mut Keys<'_>, words: &mut Vec<Note>) -> Result<Backend, FlannelError> {

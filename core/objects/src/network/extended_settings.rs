@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
-use tartan_model::{Cidr, Encryption, Feature, Path};
+use tartan_model::{Authentication, Cidr, Encryption, Feature, Path};
 
 use super::{EgressToNode, FastPath, Network, NodeSourceAddress, Spec};
 
@@ -23,7 +23,10 @@ macro_rules! newer_settings {
         #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(default, rename_all = "camelCase")]
         pub struct ExtendedSettings {
-            /// The complete `spec.paths`, if a path uses the sleeve (the userspace UDP tunnel).
+            /// The complete `spec.paths`, if it has `wireguard`. Agents that lack this path could not parse it in `paths`.
+            #[serde(skip_serializing_if = "Option::is_none")]
+            pub paths_with_wireguard: Option<Vec<Path>>,
+            /// `spec.paths` without `wireguard`, if a path uses the sleeve (the userspace UDP tunnel).
             #[serde(skip_serializing_if = "Option::is_none")]
             pub paths: Option<Vec<Path>>,
             /// `spec.encryption`, unless it is off.
@@ -45,7 +48,10 @@ macro_rules! newer_settings {
                     mtu: _, policy: _, paths, encryption, egress_to_node, $($field,)*
                 } = spec;
                 let lacks = |feature: Feature| !feature.is_in(oldest);
+                let paths_with_wireguard = paths.take_if(|all| all.contains(&Path::WireGuard) && lacks(Feature::WireGuard));
+                *paths = paths.take().or_else(|| paths_with_wireguard.as_deref().map(without_wireguard));
                 let transport = ExtendedSettings {
+                    paths_with_wireguard,
                     paths: paths.take_if(|all| all.iter().any(|path| path.properties().feature.is_some_and(&lacks))),
                     encryption: encryption.take_if(|it| lacks(Feature::Encryption) && *it != Encryption::Off),
                     $($field: $field.take_if(|_| lacks(Feature::$feature)),)*
@@ -62,8 +68,9 @@ macro_rules! newer_settings {
                 spec.egress_to_node = self.egress_to_node.or(spec.egress_to_node);
                 let Some(transport) = self.transport else { return };
                 if transport.kernel_paths() == spec.paths {
-                    spec.paths = transport.paths;
+                    spec.paths.clone_from(&transport.paths);
                 }
+                spec.paths = spec.paths.take().map(|paths| transport.with_wireguard(paths));
                 spec.encryption = transport.encryption.or(spec.encryption);
                 $(spec.$field = transport.$field.or(spec.$field.take());)*
             }
@@ -76,9 +83,9 @@ macro_rules! newer_settings {
             pub fn complete(&self, network: Network) -> Network {
                 let paths = self.paths.clone().filter(|_| self.kernel_paths().is_none_or(|it| it == network.paths));
                 Network {
-                    paths: paths.unwrap_or(network.paths),
+                    paths: self.with_wireguard(paths.unwrap_or(network.paths)),
                     encryption: self.encryption.unwrap_or(network.encryption),
-                    $($field: self.$field.clone().unwrap_or(network.$field),)*
+                    $($field: self.$field.clone().map_or(network.$field, Into::into),)*
                     ..network
                 }
             }
@@ -95,9 +102,22 @@ newer_settings! {
     service_ranges: Vec<Cidr> = Feature::Services,
     trusted_resolvers: Vec<IpAddr> = Feature::DnsNames,
     lookup_grace_seconds: u32 = Feature::DnsNames,
+    authentication: Authentication = Feature::NodeKeys,
+    wireguard_fallback: bool = Feature::WireGuard,
+}
+
+/// Returns the paths for agents that lack WireGuard. With encryption, every agent can use the sleeve.
+fn without_wireguard(paths: &[Path]) -> Vec<Path> {
+    let others: Vec<Path> = paths.iter().copied().filter(|path| *path != Path::WireGuard).collect();
+    if others.is_empty() { vec![Path::Sleeve] } else { others }
 }
 
 impl ExtendedSettings {
+    /// Puts `wireguard` back into a network's paths, unless an older agent has changed them.
+    fn with_wireguard(&self, paths: Vec<Path>) -> Vec<Path> {
+        self.paths_with_wireguard.clone().filter(|all| without_wireguard(all) == paths).unwrap_or(paths)
+    }
+
     /// Returns the paths that do not use the sleeve, or `None` if there are none.
     fn kernel_paths(&self) -> Option<Vec<Path>> {
         let paths = self.paths.iter().flatten().copied().filter(|path| path.properties().feature.is_none());
@@ -122,6 +142,9 @@ mod tests {
             (json!({"paths": sleeve, "encryption": "required"}), json!({"paths": ["vxlan"]})),
             (json!({"paths": ["vxlan", "relay"]}), json!({"paths": ["vxlan"]})),
             (json!({"paths": ["sleeve"]}), json!({})),
+            (json!({"paths": ["wireguard"], "authentication": "nodeKeys"}), json!({})),
+            (json!({"paths": ["vxlan", "wireguard"]}), json!({"paths": ["vxlan"]})),
+            (json!({"paths": ["wireguard", "vxlan", "relay"]}), json!({"paths": ["vxlan"]})),
             (json!({"encryption": "preferred", "egressToNode": "allow"}), json!({})),
             (json!({"policy": true, "serviceMesh": true}), json!({"policy": true})),
             (json!({"serviceMesh": false}), json!({})),
@@ -130,6 +153,8 @@ mod tests {
             let mut network = spec(written.clone());
             let separate = SeparateSettings::take_from(&mut network, 0);
             assert_eq!(network, spec(rest));
+            let for_older_agents = separate.transport.iter().flat_map(|it| it.paths.iter().flatten());
+            assert!(!for_older_agents.copied().any(|path| path == Path::WireGuard));
             separate.put_into(&mut network);
             assert_eq!(network, spec(written));
         }

@@ -165,6 +165,8 @@ spec:
                 service_ranges: None,
                 trusted_resolvers: None,
                 lookup_grace_seconds: None,
+                authentication: None,
+                wireguard_fallback: None,
             },
             ..cluster_network("default")
         }
@@ -378,6 +380,8 @@ fn any_spec() -> impl Strategy<Value = Spec> {
             service_ranges: None,
             trusted_resolvers: None,
             lookup_grace_seconds: None,
+            authentication: None,
+            wireguard_fallback: None,
         }
     })
 }

@@ -23,6 +23,8 @@ const IMAGE_VARIABLE: &str = "TARTAN_IMAGE";
 /// How long objects may be refused whose kind was just defined, and how long is waited before they are tried again.
 const DEFINE: Duration = Duration::from_secs(20);
 const PAUSE: Duration = Duration::from_millis(250);
+/// How long the installer's Job may take after the agents are ready.
+const INSTALL: Duration = Duration::from_secs(90);
 
 impl Cluster {
     /// Installs Tartan, and waits until pods can run. The flags are those of `tartan manifest`.
@@ -40,12 +42,14 @@ impl Cluster {
         })
     }
 
-    /// The manifest for these flags, as `tartan manifest` prints it.
+    /// The manifest for these flags, as `tartan manifest` prints it. It has the admission policy, as the guide advises.
     ///
     /// # Errors
     /// What `tartan` says.
     pub fn manifest(&self, flags: &[&str]) -> Result<String> {
-        run(Command::new(crate::programs()?.join("tartan")).arg("manifest").args(flags))
+        run(Command::new(crate::programs()?.join("tartan"))
+            .args(["manifest", "--set=admissionPolicy=true"])
+            .args(flags))
     }
 
     /// Applies objects. Those of a kind that is defined beside them may be accepted a moment later.
@@ -75,7 +79,17 @@ impl Cluster {
         for agents in sets.lines() {
             self.kubectl(&["rollout", "status", agents, "--namespace", NAMESPACE, "--timeout=120s"])?;
         }
-        self.kubectl(&["wait", "--for=condition=Ready", "nodes", "--all", "--timeout=60s"]).map(drop)
+        self.kubectl(&["wait", "--for=condition=Ready", "nodes", "--all", "--timeout=60s"])?;
+        // The installer's Job is deleted once it has applied the settings.
+        let deadline = Instant::now() + INSTALL;
+        while self
+            .kubectl(&["get", "jobs", "--namespace", NAMESPACE, "--output=name"])?
+            .contains("installer-")
+        {
+            anyhow::ensure!(Instant::now() < deadline, "the installer does not finish");
+            sleep(PAUSE);
+        }
+        Ok(())
     }
 
     /// Gives the nodes Tartan's image, under the name that a manifest has for it.

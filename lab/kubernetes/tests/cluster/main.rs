@@ -8,6 +8,7 @@
 )]
 
 mod absence;
+mod admission;
 mod apps;
 #[path = "../common/mod.rs"]
 mod common;

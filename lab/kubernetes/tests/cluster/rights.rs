@@ -12,16 +12,8 @@ use crate::common::{PATIENCE, Shared};
 /// CAP_NET_BIND_SERVICE, CAP_NET_ADMIN, CAP_NET_RAW and CAP_SYS_ADMIN (capabilities(7)).
 const CAPABILITIES: u64 = 1 << 10 | 1 << 12 | 1 << 13 | 1 << 21;
 /// What this cluster does not take while it is well. `apps/tartand/tests/integration/kube/rights.rs` shows that agents use all rights.
-const RARE: [&str; 8] = [
-    "addressblocks",
-    "blockaffinities",
-    "delete",
-    "endpoints",
-    "events",
-    "get",
-    "services",
-    "services/status",
-];
+const RARE: [&str; 7] =
+    ["addressblocks", "blockaffinities", "delete", "endpoints", "events", "get", "services"];
 /// Policies of tiers, of which only Calico's own API server asks whether they may be read.
 const OF_TIERS: &str = "tier.";
 
@@ -56,8 +48,6 @@ fn usual_rights_in_the_api_are_used() {
         serde_json::from_str::<Value>(&role).unwrap()
     });
     let rules = roles.iter().flat_map(|role| role["rules"].as_array().unwrap());
-    // The network is patched only when the manifest changes.
-    let rules = rules.filter(|rule| rule["resourceNames"][0] != "default");
     let granted: Vec<Right> = rules.flat_map(Right::in_rule).collect();
     let log = cluster.control().folder().join("audit.log");
     let mut unused = Vec::new();

@@ -5,13 +5,17 @@ use tartan_kubernetes::{Families, Options, ProxyMode};
 use crate::common::Shared;
 use crate::common::everyday::Everyday;
 
-fn check(preset: &str, proxy: ProxyMode) {
+const PASSWORD: &str = "--set=authentication=password";
+
+/// Installs Tartan with `encryption: required` and these flags.
+fn check(flags: &[&str], proxy: ProxyMode) {
     let Some(cluster) = Shared::bare(Options { family: Families::Dual, proxy }) else { return };
-    let flags = ["--preset", preset, "--set", "secrets=[encryption]", "--set", "encryption=required"];
-    let manifest = cluster.manifest(&flags).unwrap();
+    let manifest = cluster.manifest(&[flags, &["--set=encryption=required"]].concat()).unwrap();
     cluster.load_image(&manifest).unwrap();
     cluster.apply(&manifest).unwrap();
-    cluster.create_password();
+    if flags.contains(&PASSWORD) {
+        cluster.create_password();
+    }
     cluster.wait_for_network().unwrap();
     cluster.wait_until_encrypted();
     let everyday = Everyday::deploy(&cluster);
@@ -23,23 +27,23 @@ fn check(preset: &str, proxy: ProxyMode) {
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
 fn flannel() {
-    check("flannel", ProxyMode::Iptables);
+    check(&[], ProxyMode::Iptables);
 }
 
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
 fn calico() {
-    check("calico", ProxyMode::Nftables);
+    check(&["--preset=calico"], ProxyMode::Nftables);
 }
 
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
 fn canal() {
-    check("canal", ProxyMode::Nftables);
+    check(&["--preset=canal", PASSWORD], ProxyMode::Nftables);
 }
 
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
 fn weave() {
-    check("weave", ProxyMode::Iptables);
+    check(&["--preset=weave"], ProxyMode::Iptables);
 }

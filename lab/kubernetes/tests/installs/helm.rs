@@ -38,6 +38,8 @@ fn the_chart_installs_beside_a_secret_and_upgrades_only_named_keys() {
         &cluster,
         &["install", "tartan", CHART, "--set=network.preset=weave", "--set=imagePullSecrets={registry}"],
     );
+    assert_eq!(cluster.network()["authentication"], "password");
+    cluster.ok(&["get", "validatingadmissionpolicybinding", "tartan-agents"]);
     cluster.wait_until_encrypted();
     run_applications(&cluster, 4);
     let mut expected = cluster.network();
@@ -68,7 +70,7 @@ fn an_upgrade_with_the_values_of_an_earlier_chart_keeps_the_namespace_and_the_ne
 #[ignore = "minutes: cargo xtask soak"]
 fn a_held_change_fails_the_upgrade_and_a_rollback_restores_the_settings() {
     let Some(cluster) = cluster_with_image() else { return };
-    let canal = ["tartan", CHART, "--set=network.preset=canal"];
+    let canal = ["tartan", CHART, "--set=network.preset=canal", "--set=network.authentication=password"];
     helm(&cluster, &[&["install"], &canal[..]].concat());
     let (first, pods) = (cluster.network(), cluster.namespace("held"));
     let [one, two] = <[_; 2]>::try_from(pods.pods(&["one@n1", "two@n2"])).unwrap();

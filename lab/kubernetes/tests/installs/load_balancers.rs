@@ -83,6 +83,8 @@ fn install() -> Option<Shared> {
         calico("IPPool", "lb-ipv6", &json!({"cidr": "2001:db8:1::/120", "allowedUses": ["LoadBalancer"]})),
     ];
     cluster.apply(&json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string()).unwrap();
+    // The installer finds the pool, as in an upgrade, and lets agents write addresses.
+    cluster.installed(&["--preset", "calico"]);
     Some(cluster)
 }
 

@@ -99,6 +99,7 @@ fn publish(client: &KubeClient, number: u32, owner: &KubeNode) -> Result<()> {
         knows: KNOWN_KINDS,
         health: None,
         loans: None,
+        wireguard: None,
     };
     let state = NodeState::new(&owner.metadata, NodeStateSpec { node, pod_cidrs: vec![range], bgp: None });
     client.apply(&custom("nodestates"), name, &state)?;

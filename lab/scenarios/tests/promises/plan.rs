@@ -35,6 +35,8 @@ pub(crate) struct Setup {
     pub(crate) has_nat: bool,
     /// True if `n2` is in another rack than `n1` and `n3`.
     pub(crate) has_racks: bool,
+    /// True if nodes authenticate by their keys instead of a password.
+    pub(crate) has_node_keys: bool,
 }
 
 /// The policy that keeps the denied clients from the server.
@@ -88,6 +90,7 @@ impl Plan {
             setup =
                 Setup { preset: "calico", paths: "[direct]", has_router: false, has_racks: true, ..setup };
         }
+        setup.has_node_keys = setup.store != "gossip" && !seed.is_multiple_of(3);
         let mut steps: Vec<Step> = Vec::new();
         while steps.len() < STEPS {
             let step = setup.any_step(&mut chance, 7000 + steps.len() as u16);
@@ -115,6 +118,7 @@ impl Setup {
             has_host_firewall: chance.below(3) == 0,
             has_nat: false,
             has_racks: false,
+            has_node_keys: false,
             has_router: preset == "calico" && chance.below(3) > 0,
             denial: pick(chance, &[Denial::Ingress, Denial::CalicoIngress, Denial::CalicoEgress]),
         }

@@ -368,6 +368,8 @@ fn bring_up(seed: u64, setup: &Setup, steps: &[Step]) -> Lab {
     let needs_both =
         *family == "dual" && (setup.paths == "[direct]" || steps.contains(&Step::SetPaths("[direct]")));
     let options = [options.as_slice(), if needs_both { &["--underlay", "dual"] } else { &[] }].concat();
+    let mode = if setup.has_node_keys { "authentication=nodeKeys" } else { "authentication=password" };
+    let options = [options.as_slice(), &["--set", mode]].concat();
     let lab = Lab::by(&programs, &format!("t-seed{seed}"), &options);
     if setup.has_nat {
         let ports = if seed % 20 == 9 { " --random-ports" } else { "" };
@@ -377,7 +379,7 @@ fn bring_up(seed: u64, setup: &Setup, steps: &[Step]) -> Lab {
     for node in NODES {
         let has_password =
             fs::read_to_string(lab.file(node, "tartand.toml")).unwrap().contains("password_file");
-        if !has_password && (changes_encryption || *encryption != "off") {
+        if !has_password && !setup.has_node_keys && (changes_encryption || *encryption != "off") {
             let file = lab.file(node, "password");
             fs::write(&file, "correct horse").unwrap();
             lab.configure(node, &format!("password_file = {file:?}"));

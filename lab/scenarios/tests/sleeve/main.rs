@@ -13,9 +13,11 @@
 mod debian;
 mod encryption;
 mod flood;
+mod node_keys;
 mod paths;
 mod source;
 mod transfer;
+mod wireguard;
 
 use std::time::Duration;
 

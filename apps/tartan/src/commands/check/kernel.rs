@@ -17,7 +17,7 @@ const OVERLAYS: Presets = &[Preset::Flannel, Preset::Canal, Preset::Weave];
 const OPTIONAL: Presets = &[];
 
 /// Each feature with its name, its purpose, and its kernel options without `CONFIG_`. `docs/limits.md` lists them, too.
-const FEATURES: [(KernelFeature, &str, &str, &str, Presets); 13] = [
+const FEATURES: [(KernelFeature, &str, &str, &str, Presets); 14] = [
     (
         KernelFeature::Tables(TableFamily::Inet),
         "nftables",
@@ -71,6 +71,7 @@ const FEATURES: [(KernelFeature, &str, &str, &str, Presets); 13] = [
         "XFRM_USER INET_ESP INET6_ESP CRYPTO_GCM",
         OPTIONAL,
     ),
+    (KernelFeature::WireGuard, "wireguard", "the path wireguard", "WIREGUARD", OPTIONAL),
     (
         KernelFeature::ConntrackEvents,
         "conntrack-events",

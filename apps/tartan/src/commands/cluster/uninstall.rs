@@ -117,7 +117,10 @@ impl Kubectl {
     /// Deletes what the manifest created, but the definitions of our kinds: ClusterNetworks would go with them.
     fn remove_rest(&self) -> Result<(), Failure> {
         say(format_args!("deleting the namespace {NAMESPACE} and the agents' RBAC permissions"));
-        self.run(&["delete", "clusterrolebinding,clusterrole", "tartan", "--ignore-not-found"], &[])?;
+        for role in ["tartan", "tartan-installer", "tartan-load-balancer"] {
+            self.run(&["delete", "clusterrolebinding,clusterrole", role, "--ignore-not-found"], &[])?;
+        }
+        super::admission::remove(self)?;
         let leases =
             ["delete", "rolebinding,role", "tartan", "--namespace=kube-node-lease", "--ignore-not-found"];
         self.run(&leases, &[])?;

@@ -368,12 +368,11 @@ impl Import {
         }
         let is_encrypted = self.spec.contains_key("encryption");
         let mode = self.pools.tunnel_mode();
-        if is_encrypted && mode == TunnelMode::Never {
-            self.spec.insert("paths".into(), json!(["direct", "vxlan"]));
+        if is_encrypted {
+            self.spec.insert("paths".into(), json!(["wireguard"]));
+            self.spec.insert("authentication".into(), "nodeKeys".into());
         }
-        if (is_encrypted || mode != TunnelMode::Never)
-            && self.spec.get("vxlan").is_none_or(|it| it.get("port").is_none())
-        {
+        if mode != TunnelMode::Never && self.spec.get("vxlan").is_none_or(|it| it.get("port").is_none()) {
             felix::set_vxlan(&mut self.spec, "port", VXLAN_PORT);
         }
         for pool in
@@ -401,7 +400,7 @@ impl Import {
     fn write_mtu(&mut self) {
         let Some(Pending { object, key, value }) = self.mtu.take() else { return };
         let bytes = value.as_u64().or_else(|| value.as_str()?.parse().ok());
-        // Encrypted VXLAN takes 84 bytes where WireGuard takes 60, and VXLAN takes 50 where IP-in-IP takes 20.
+        // Encrypted VXLAN, which an IPPool may add, takes 84 bytes where WireGuard takes 60, and VXLAN takes 50 where IP-in-IP takes 20.
         let overhead = match (self.spec.contains_key("encryption"), self.pools.use_ipip()) {
             (true, _) => 24,
             (false, true) => 30,

@@ -22,8 +22,8 @@ pub(super) fn convert(key: &str, value: &Value, spec: &mut Map<String, Value>) -
         ("wireguardenabled" | "wireguardenabledv6", _) if is_true => {
             spec.insert("encryption".into(), "required".into());
             changed(
-                "the network has `encryption: required`, which uses IPsec or the sleeve instead of WireGuard; pods \
-                 reach other nodes only after you give all nodes a password (docs/guides/encryption.md)",
+                "the network has `encryption: required` and the path wireguard, with Tartan's own keys and port \
+                 (docs/guides/encryption.md)",
             )
         }
         ("vxlanport", _) => {

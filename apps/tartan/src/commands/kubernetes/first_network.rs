@@ -1,7 +1,7 @@
 //! `tartan create-network`: creates the cluster's first ClusterNetwork, or applies changed settings of the manifest to it.
 //!
 //! `kubectl apply` refuses an object whose kind is defined in the same file, so the manifest has the network as text, and each
-//! agent's pod runs this first.
+//! agent's pod runs this first. Only the installer's Job may change a network that exists.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,16 +9,16 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use clap::Args;
+use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 use tartan_kube_incluster::{ApiError, ApiServer};
-use tartan_model::{Cidr, Pool};
+use tartan_model::{Authentication, Cidr, Pool};
 use tartan_objects::network::{ClusterNetwork, Preset, Settings};
 use tartan_objects::object::{self, Object};
 
 use super::helm_history::revision_in;
 use super::network_update::{NetworkUpdate, annotations};
-use super::{cluster_pools, verdict};
+use super::{cluster_pools, load_balancer_role, verdict};
 use crate::client::kubectl::{NAMESPACE, text};
 use crate::input::usage::Usage;
 use crate::output::say;
@@ -50,6 +50,17 @@ pub(crate) struct CreateNetwork {
     /// Fail unless the agents accept the network
     #[arg(long, env = "TARTAN_WAIT_FOR_NETWORK")]
     wait: bool,
+    /// The part of the work that this pod's service account may do [default: all]
+    #[arg(long, env = "TARTAN_NETWORK_STEP")]
+    step: Option<Step>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Step {
+    /// Only create a missing network, as an agent may
+    Create,
+    /// Also change an existing network, and let agents assign LoadBalancer addresses if an IPPool has some
+    Update,
 }
 
 /// The network of the manifest.
@@ -71,10 +82,15 @@ pub(crate) fn create_network(args: &CreateNetwork) -> Result<()> {
     let has_network = || api_server(args).and_then(|api| api.list(NETWORKS)).is_ok_and(|all| !all.is_empty());
     match create(args, if is_old { OUTAGE } else { PATIENCE }) {
         // Wrong settings or a refused change must not keep the node from the network that there is.
-        Err(error) if !args.wait && !args.again && (is_old || has_network()) => {
+        Err(error)
+            if !args.wait && !args.again && args.step != Some(Step::Update) && (is_old || has_network()) =>
+        {
             say(format_args!("{error:#}; starting the agent anyway"));
         }
         outcome => say(format_args!("{}", outcome?)),
+    }
+    if args.step == Some(Step::Update) && load_balancer_role::grant_if_needed(&api_server(args)?)? {
+        say(format_args!("agents may assign LoadBalancer addresses, because an IPPool has some"));
     }
     if args.wait {
         say(format_args!("{}", verdict::wait(&api_server(args)?)?));
@@ -92,7 +108,7 @@ fn create(args: &CreateNetwork, mut patience: Duration) -> Result<String> {
     let wanted = read(&args.file)?;
     let (api, start) = (api_server(args)?, Instant::now());
     loop {
-        let error = match attempt(&api, &wanted, args.again) {
+        let error = match attempt(&api, &wanted, args) {
             Ok(outcome) => return Ok(outcome),
             Err(error) => error,
         };
@@ -107,14 +123,23 @@ fn create(args: &CreateNetwork, mut patience: Duration) -> Result<String> {
     }
 }
 
-fn attempt(api: &ApiServer, mounted: &Wanted, again: bool) -> Result<String> {
+fn attempt(
+    api: &ApiServer,
+    mounted: &Wanted,
+    CreateNetwork { again, step, .. }: &CreateNetwork,
+) -> Result<String> {
+    let may_update = !again && *step != Some(Step::Create);
     // The kubelet may mount an outdated copy, which would look like a rollback.
-    let current = mounted.revision.as_ref().map(|_| read_config_map(api)).transpose()?;
+    let is_copy_in_doubt = may_update && (step.is_some() || mounted.revision.is_some());
+    let current = is_copy_in_doubt.then(|| read_config_map(api)).transpose()?;
     let Wanted { network, settings, revision } = current.as_ref().unwrap_or(mounted);
     // Read first, so that the NodeState of an agent that starts meanwhile is not taken for a trace of a deleted network.
     let had_one = !api.list(&format!("{NODES}?limit=1"))?.is_empty();
     let (existing, name) = (api.list(NETWORKS)?, network.metadata.name.as_str());
     if let Some(same) = existing.iter().find(|other| text(other, "/metadata/name") == Some(name)) {
+        if !may_update {
+            return Ok("the ClusterNetwork already exists".into());
+        }
         return update(api, name, NetworkUpdate::new(settings, revision.as_deref(), same));
     }
     if !existing.is_empty() {
@@ -127,7 +152,9 @@ fn attempt(api: &ApiServer, mounted: &Wanted, again: bool) -> Result<String> {
     }
     let pools = if network.spec.pools.is_none() { pools_of_cluster(api)? } else { Vec::new() };
     // If another node is quicker, this fails and the next attempt finds the network.
-    api.create(NETWORKS, &completed(network.clone(), revision.as_deref(), &pools)?)?;
+    let authentication =
+        if verdict::has_password() { Authentication::Password } else { Authentication::NodeKeys };
+    api.create(NETWORKS, &completed(network.clone(), revision.as_deref(), &pools, authentication)?)?;
     Ok("created the ClusterNetwork".into())
 }
 
@@ -159,7 +186,12 @@ fn pools_of_cluster(api: &ApiServer) -> Result<Vec<Cidr>, ApiError> {
 }
 
 /// Returns a new network as an object, with the cluster's ranges as its pools and with everything that is decided once.
-fn completed(mut network: ClusterNetwork, revision: Option<&str>, ranges: &[Cidr]) -> Result<Value> {
+fn completed(
+    mut network: ClusterNetwork,
+    revision: Option<&str>,
+    ranges: &[Cidr],
+    authentication: Authentication,
+) -> Result<Value> {
     network.spec.preset.get_or_insert(Preset::Flannel);
     if !ranges.is_empty() {
         let pools = ranges.iter().map(|range| serde_json::from_value::<Pool>(json!({"cidr": range})));
@@ -167,6 +199,7 @@ fn completed(mut network: ClusterNetwork, revision: Option<&str>, ranges: &[Cidr
     }
     network.complete(None);
     network.record_defaults(None);
+    network.record_authentication(None, Some(authentication));
     network.resolve().map_err(|error| Usage(error.to_string()))?;
     let mut object = serde_json::to_value(&network)?;
     let metadata = json!({"name": network.metadata.name, "annotations": annotations(&object, revision)});
@@ -214,12 +247,17 @@ mod tests {
         let created = |spec: &str, ranges: &[Cidr]| {
             let head = "apiVersion: tartan.dev/v1alpha1\nkind: ClusterNetwork\nmetadata: {name: default}\n";
             fs::write(&file, format!("{head}spec: {spec}\n")).unwrap();
-            completed(read(&file).unwrap().network, None, ranges).unwrap()["spec"].take()
+            completed(read(&file).unwrap().network, None, ranges, Authentication::NodeKeys).unwrap()["spec"]
+                .take()
         };
-        assert_eq!(created("{}", &[]), json!({"preset": "flannel", "fastPath": "auto", "flowLog": true}));
+        assert_eq!(
+            created("{}", &[]),
+            json!({"preset": "flannel", "fastPath": "auto", "flowLog": true, "authentication": "nodeKeys", "wireguardFallback": true})
+        );
+        assert_eq!(created("{authentication: password}", &[]).get("wireguardFallback"), None);
         assert_eq!(created("{preset: weave}", &[])["encryption"], "required");
         let pools = json!([{"cidr": "10.42.0.0/16", "blockSize": 26}]);
-        let expected = json!({"preset": "calico", "egressToNode": "policy", "fastPath": "auto", "flowLog": true, "nodeSourceAddress": "uplink", "pools": pools});
+        let expected = json!({"preset": "calico", "egressToNode": "policy", "fastPath": "auto", "flowLog": true, "nodeSourceAddress": "uplink", "pools": pools, "authentication": "nodeKeys", "wireguardFallback": true});
         assert_eq!(created("{preset: calico}", &["10.42.0.0/16".parse().unwrap()]), expected);
         fs::write(&file, "apiVersion: v1\nkind: Namespace\nmetadata: {name: x}\n").unwrap();
         assert!(read(&file).unwrap_err().to_string().contains("no ClusterNetwork"));

@@ -3,7 +3,7 @@
 use anyhow::{Result, anyhow};
 use clap::Args;
 use serde_json::{Value, json};
-use tartan_model::Encryption;
+use tartan_model::{Authentication, Encryption};
 use tartan_objects::network::Preset;
 use tartan_objects::object::options;
 
@@ -12,7 +12,11 @@ use super::values::{self, Setting};
 use crate::input::usage::{Usage, preset};
 use crate::output::{Output, json, print, say};
 
-const TEMPLATE: &str = include_str!("../../../../../deploy/chart/templates/tartan.yaml");
+const TEMPLATES: [&str; 3] = [
+    include_str!("../../../../../deploy/chart/templates/tartan.yaml"),
+    include_str!("../../../../../deploy/chart/templates/installer.yaml"),
+    include_str!("../../../../../deploy/chart/templates/admission.yaml"),
+];
 /// The definitions of `tartan.dev`.
 pub(super) const OWN_CRDS: [&str; 4] = [
     include_str!("../../../../../deploy/chart/crds/clusternetworks.yaml"),
@@ -28,14 +32,14 @@ pub(super) const CALICO_CRDS: &str = include_str!("../../../../../deploy/calico-
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  tartan manifest | kubectl apply -f -
+  tartan manifest --set admissionPolicy=true | kubectl apply -f -
   tartan manifest --preset canal --set mtu=1400 >tartan.yaml
   tartan manifest --set 'pools=[{cidr: 10.7.0.0/16}]' --set image=registry.example.com/tartan:0.3.0-dev
   tartan manifest --set metrics=true --set secrets=[bgp-passwords]
   # only in clusters where Calico was never installed
   tartan manifest --calico-crds | kubectl create -f -
 
---set accepts the keys under `spec` of a ClusterNetwork, and image, imagePullSecrets, interface, cniBinDir, cniConfDir, apiServerHost, apiServerPort, kubeletConfigDir, nodePortAddresses, externalIpRanges, secrets, metrics, flowMetrics, flowFile, healthPort, metricsPort, sleevePort, resources and tolerations. To replace kube-proxy, set network.services=true. Values are YAML, so a list is written in brackets. In a running cluster, only the network keys that you specify are changed.")]
+--set accepts the keys under `spec` of a ClusterNetwork, and image, imagePullSecrets, interface, cniBinDir, cniConfDir, apiServerHost, apiServerPort, kubeletConfigDir, nodePortAddresses, externalIpRanges, secrets, admissionPolicy, loadBalancers, metrics, flowMetrics, flowFile, healthPort, metricsPort, sleevePort, wireguardPort, resources and tolerations. On Kubernetes 1.30 or later, set admissionPolicy=true, which limits each agent to its own node. To replace kube-proxy, set network.services=true. Values are YAML, so a list is written in brackets. In a running cluster, only the network keys that you specify are changed.")]
 pub(crate) struct Manifest {
     /// The network's preset: flannel; canal, which adds network policy; calico, with BGP routing; or weave,
     /// one encrypted Ethernet segment [default: flannel in a new cluster]
@@ -67,14 +71,16 @@ fn manifest(args: &Manifest) -> Result<String> {
     let preset = args.preset.map(|preset| Setting { key: "preset".into(), value: json!(preset) });
     let (values, network) = values::with_settings(preset.into_iter().chain(args.settings.iter().cloned()))?;
     let network = network.resolve().map_err(|error| Usage(error.to_string()))?;
-    if network.encryption != Encryption::Off {
+    if network.encryption != Encryption::Off && network.authentication == Some(Authentication::Password) {
         say(format_args!(
             "note: encryption needs a password. If the cluster has none yet, run: tartan encryption password \
              ./password; kubectl --namespace tartan-system create secret generic encryption \
              --from-file=./password"
         ));
     }
-    let parts = [fill_in(TEMPLATE, &values)].into_iter().chain(OWN_CRDS.map(str::to_owned));
+    let objects =
+        TEMPLATES.map(|template| fill_in(template, &values)).into_iter().filter(|text| !text.is_empty());
+    let parts = objects.chain(OWN_CRDS.map(str::to_owned));
     Ok(parts.collect::<Vec<_>>().join("---\n"))
 }
 
@@ -103,7 +109,7 @@ mod tests {
         let text = manifest_of(&[]).unwrap();
         assert_generated_file("deploy/tartan.yaml", &text);
         let own = text.split("kind: CustomResourceDefinition").next().unwrap();
-        assert!(own.lines().count() < 360 && !text.contains("{{"), "{own}");
+        assert!(own.lines().count() < 500 && !text.contains("{{"), "{own}");
     }
 
     #[test]
@@ -169,6 +175,21 @@ mod tests {
     #[test]
     fn changed_settings_of_the_network_restart_the_agents() {
         assert_ne!(pod_of(&["mtu=1400"]), pod_of(&["mtu=1300"]));
+    }
+
+    #[test]
+    fn other_settings_get_another_installer_and_only_named_permissions() {
+        let find = |words: &[&str], kind: &str, name: &str| {
+            let is_it =
+                |it: &Value| it["kind"] == kind && it["metadata"]["name"].as_str().unwrap().starts_with(name);
+            objects(&manifest_of(words).unwrap()).into_iter().find(is_it).unwrap_or_default()
+        };
+        let installer = |word| find(&[word], "Job", "tartan-installer")["metadata"]["name"].take();
+        assert_ne!(installer("mtu=1400"), installer("mtu=1300"));
+        let binding = |words| find(words, "ClusterRoleBinding", "tartan-load-balancer")["subjects"].take();
+        assert!(binding(&[]).is_null() && binding(&["loadBalancers=true"]).is_array());
+        let policy = |words| find(words, "ValidatingAdmissionPolicy", "tartan-agents");
+        assert!(policy(&[]).is_null() && policy(&["admissionPolicy=true"]).is_object());
     }
 
     #[test]

@@ -162,8 +162,8 @@ fn omitted(all: &Settings, wanted: &Settings, digests: &Digests) -> Settings {
     omitted.0.retain(|key, value| {
         let mut without = all.clone();
         without.0.remove(key);
-        // Tartan writes the first two itself, and running pods depend on them.
-        !["pools", "attachment"].contains(&key.as_str())
+        // Tartan writes these itself, and running pods or nodes depend on them.
+        !["pools", "attachment", "authentication", "wireguardFallback"].contains(&key.as_str())
             && !wanted.0.contains_key(key)
             && digests.get(key) == Some(&digest(value))
             && meaning(&without) != meaning(all)

@@ -158,6 +158,7 @@ fn what_a_node_publishes_is_defined() {
         knows: KNOWN_KINDS,
         health: None,
         loans: None,
+        wireguard: None,
     };
     let block = AddressBlockSpec {
         network: "default".parse().unwrap(),

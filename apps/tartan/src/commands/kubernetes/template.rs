@@ -84,8 +84,11 @@ fn add_line(line: &str, values: &Value, item: &Value, text: &mut String) {
     text.push('\n');
 }
 
-/// Evaluates `VALUE` or `toJson VALUE`, which may be followed by `| sha256sum`.
+/// Evaluates `VALUE` or `toJson VALUE`, which may be followed by `| sha256sum` and `| trunc LENGTH`.
 fn evaluate(expression: &str, values: &Value, item: &Value) -> String {
+    if let Some((input, length)) = expression.rsplit_once(" | trunc ") {
+        return evaluate(input, values, item).chars().take(length.parse().unwrap_or(usize::MAX)).collect();
+    }
     if let Some(input) = expression.strip_suffix(" | sha256sum") {
         return sha256(&evaluate(input, values, item));
     }

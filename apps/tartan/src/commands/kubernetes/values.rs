@@ -50,6 +50,9 @@ struct Values {
     health_port: Port,
     metrics_port: Port,
     sleeve_port: Port,
+    wireguard_port: Port,
+    admission_policy: Option<bool>,
+    load_balancers: bool,
     resources: Resources,
     tolerations: Vec<Toleration>,
     network: Spec,
@@ -164,6 +167,9 @@ impl Values {
         }
         if self.metrics && self.metrics_port == self.health_port {
             return Err(("metricsPort", "it must differ from healthPort".into()));
+        }
+        if self.wireguard_port == self.sleeve_port {
+            return Err(("wireguardPort", "it must differ from sleevePort".into()));
         }
         if let Some(name) = self.resources.limit_below_request() {
             return Err(("resources", format!("the limit of {name} is below resources.requests.{name}")));

@@ -11,11 +11,16 @@ use tartan_kube_incluster::ApiServer;
 use super::first_network::{NETWORKS, NODES};
 use crate::client::kubectl::{items, text};
 
-/// Where the hook mounts the encryption password.
+/// Where pods mount the encryption password.
 const PASSWORD: &str = "/etc/tartan/secrets/encryption/password";
 /// How long agents may take for a verdict. Kubelets take up to two minutes to pass a new Secret to running pods.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns true if the Secret `encryption` has a password.
+pub(super) fn has_password() -> bool {
+    fs::metadata(PASSWORD).is_ok_and(|file| file.len() > 0)
+}
 
 /// Returns the outcome in words.
 ///
@@ -37,8 +42,7 @@ pub(super) fn wait(api: &ApiServer) -> Result<&'static str> {
             }
             Some(verdict) => {
                 let message = text(verdict, "/message").unwrap_or_default();
-                let is_password_coming =
-                    message.contains("password") && fs::metadata(PASSWORD).is_ok_and(|file| file.len() > 0);
+                let is_password_coming = message.contains("password") && has_password();
                 if is_late || !is_password_coming {
                     bail!("the agents do not accept the ClusterNetwork: {message}");
                 }

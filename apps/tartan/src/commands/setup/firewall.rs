@@ -55,6 +55,11 @@ impl Ports {
         if is_mesh || is_encrypted || by_agents {
             numbers.push(("udp", SLEEVE_PORT));
         }
+        let by_wireguard = network.is_some_and(|network| {
+            network.paths.contains(&tartan_model::Path::WireGuard)
+                || is_encrypted && network.wireguard_fallback && !network.is_segment()
+        });
+        numbers.extend(by_wireguard.then_some(("udp", tartan_model::WireGuardEnd::PORT.get())));
         if is_mesh {
             numbers.extend([("udp", MESH_PORT), ("tcp", MESH_PORT)]);
         }

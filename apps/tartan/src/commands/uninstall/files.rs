@@ -24,7 +24,7 @@ const MAX_CONFIG: u64 = 1 << 20;
 /// How often a folder is emptied that others write to.
 const TRIES: usize = 10;
 /// What the agent keeps in its state folder, beside databases.
-const STATE: [&str; 28] = [
+const STATE: [&str; 30] = [
     "docker-resolvers",
     "docker-resolvers.new",
     "node.json",
@@ -44,6 +44,8 @@ const STATE: [&str; 28] = [
     "api-server-of-kubelet.new",
     "sleeve.key",
     "sleeve.key.new",
+    "wireguard.key",
+    "wireguard.key.new",
     "sleeve.json",
     "sleeve.json.new",
     "sleeve.new",

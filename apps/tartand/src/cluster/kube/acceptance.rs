@@ -36,6 +36,10 @@ pub(super) fn proposal(object: &Value) -> Proposal {
         let network = network(json!({"metadata": {"name": name}, "spec": spec})).ok()?;
         Some(Revision { generation: condition.observed_generation?, network })
     });
+    // Agents may write the status, but not the `spec`. So a record must not replace the current version, or claim a later one.
+    let recorded = recorded.filter(|it| {
+        it.generation < generation || written.as_ref() == Ok(&it.network) && it.generation == generation
+    });
     // Earlier releases wrote only the `Accepted` condition, without `LastAccepted`.
     let is_unrecorded = is_accepted == Some(true) && recorded.is_none();
     let unrecorded =
@@ -106,6 +110,14 @@ mod tests {
         let edited = proposal(&object(2, json!("1400 "), status));
         assert_eq!((edited.last_accepted, edited.published), (Some(good), None));
         assert!(edited.written.unwrap_err().starts_with("spec.mtu: "));
+    }
+
+    #[test]
+    fn a_record_in_the_status_cannot_replace_the_current_version() {
+        for generation in [2, 3] {
+            let record = json!({"type": LAST_ACCEPTED, "status": "True", "observedGeneration": generation, "message": "{}"});
+            assert_eq!(proposal(&object(2, json!(1400), json!([record]))).last_accepted, None);
+        }
     }
 
     #[test]

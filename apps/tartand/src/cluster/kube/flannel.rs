@@ -60,6 +60,7 @@ fn peer(node: &KubeNode, family: Family) -> Option<(Node, Cidr)> {
         knows: KNOWN_KINDS,
         health: None,
         loans: None,
+        wireguard: None,
     };
     Some((peer, range))
 }
@@ -146,6 +147,7 @@ mod tests {
             knows: KNOWN_KINDS,
             health: None,
             loans: None,
+            wireguard: None,
         };
         let found = annotations(&node, Vni::ONE);
         let device = r#"{"VNI":1,"VtepMAC":"12:12:12:12:12:12"}"#;

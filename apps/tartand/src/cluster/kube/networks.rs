@@ -5,8 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Map, Value};
 use tartan_objects::object::ObjectKind;
 use tartan_store_kube::{KubeClient, KubeError};
+use tracing::warn;
 
 use crate::cluster::kube::resources;
+use crate::reply::error_chain;
 
 /// The networks that the API server has reported, and the names of those that must be recreated.
 #[derive(Default)]
@@ -39,7 +41,19 @@ impl Networks {
     pub(super) fn restore(&mut self, client: &KubeClient) -> Result<(), KubeError> {
         while let Some(name) = self.lost.first().cloned() {
             if let Some(network) = self.written.get(&name) {
-                client.create(&resources::cluster_networks(), network)?;
+                match client.create(&resources::cluster_networks(), network) {
+                    // The admission policy lets agents create only the network `default`.
+                    Err(error)
+                        if name != "default"
+                            && error.refusal().is_some_and(|it| matches!(it.code, 403 | 422)) =>
+                    {
+                        warn!(
+                            "cannot restore the ClusterNetwork {name}; apply it again: {}",
+                            error_chain(&error)
+                        );
+                    }
+                    outcome => drop(outcome?),
+                }
             }
             self.lost.remove(&name);
         }

@@ -44,7 +44,12 @@ impl Right {
 fn granted() -> Vec<Right> {
     let is_role =
         |object: &&str| object.contains("\nkind: ClusterRole\n") || object.contains("\nkind: Role\n");
-    let roles = MANIFEST.split("\n---\n").filter(is_role).map(|role| from_yaml::<Value>(role).unwrap());
+    let is_agents = |object: &&str| !object.contains("\n  name: tartan-installer\n");
+    let roles = MANIFEST
+        .split("\n---\n")
+        .filter(is_role)
+        .filter(is_agents)
+        .map(|role| from_yaml::<Value>(role).unwrap());
     let mut rights = Vec::new();
     for rule in roles.flat_map(|role| role["rules"].as_array().unwrap().clone()) {
         let texts = |key: &str| serde_json::from_value::<Vec<String>>(rule[key].clone()).unwrap();

@@ -91,13 +91,13 @@ fn doubt(_: &World, routing: &dyn RoutingState, trace: &mut Trace) -> Option<Fin
     (!trace.is_denied()).then(|| routing.doubt(trace.ends(), trace.problem().is_some()))?.map(Finding::Hint)
 }
 
-/// The sleeve, Open vSwitch, IPsec without VXLAN and connections to the node itself always take the kernel's path.
+/// The sleeve, WireGuard, Open vSwitch, IPsec without VXLAN and connections to the node itself always take the kernel's path.
 fn flow_cache(world: &World, routing: &dyn RoutingState, trace: &mut Trace) -> Option<Finding> {
     let (ends @ [from, to], report) = (trace.ends(), trace.path()?);
     let mut local =
         ends.into_iter().filter(|end| addresses::node_at(world, *end) == Some(world.local.id())).peekable();
     let has_path = match report.path {
-        Some(Path::Sleeve | Path::Relay) => false,
+        Some(Path::WireGuard | Path::Sleeve | Path::Relay) => false,
         Some(Path::Direct) => !report.is_encrypted,
         Some(Path::Vxlan) => segment::datapath(world).is_none(),
         None => true,

@@ -237,7 +237,7 @@ impl Assigner {
         let note = |reason: &String| ClusterNote {
             code: Code::LoadBalancerFailed,
             message: format!(
-                "cannot assign addresses to LoadBalancer Services: {reason}; if permissions are missing, apply the current manifest"
+                "cannot assign addresses to LoadBalancer Services: {reason}; if permissions are missing, apply the manifest or the chart with loadBalancers=true"
             ),
         };
         let notes: Vec<ClusterNote> = failure.iter().map(note).collect();

@@ -1,0 +1,35 @@
+//! The ValidatingAdmissionPolicy that limits each agent to the objects of its own node.
+
+use tartan_api::rpc::Failure;
+
+use crate::client::kubectl::Kubectl;
+
+const KINDS: &str = "validatingadmissionpolicybinding,validatingadmissionpolicy";
+const NAME: &str = "tartan-agents";
+
+/// Returns a warning if the policy is not known to be in force.
+pub(crate) fn warning(cluster: &Kubectl) -> Option<String> {
+    let risk = "so root on one node can change the records and keys of all nodes";
+    match cluster.run(&["get", KINDS, NAME, "--output=name"], &[]) {
+        Ok(_) => None,
+        Err(failure) if lacks_kind(&failure) => {
+            Some(format!("Kubernetes before 1.30 has no admission policies, {risk}"))
+        }
+        Err(failure) if failure.message.contains("(NotFound)") => Some(format!(
+            "the admission policy {NAME} is missing, {risk}; apply the manifest with --set admissionPolicy=true"
+        )),
+        Err(failure) => Some(format!("cannot check the admission policy {NAME}: {}", failure.message)),
+    }
+}
+
+/// Deletes the policy, if the cluster has it.
+pub(super) fn remove(cluster: &Kubectl) -> Result<(), Failure> {
+    match cluster.run(&["delete", KINDS, NAME, "--ignore-not-found"], &[]) {
+        Err(failure) if !lacks_kind(&failure) => Err(failure),
+        _ => Ok(()),
+    }
+}
+
+fn lacks_kind(failure: &Failure) -> bool {
+    failure.message.contains("doesn't have a resource type")
+}

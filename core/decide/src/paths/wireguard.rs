@@ -1,0 +1,107 @@
+//! The path `wireguard`: the kernel encrypts packets with keys that nodes publish in the store, so it needs no running agent.
+
+use std::net::SocketAddr;
+
+use tartan_dataplane::reserved::metric;
+use tartan_dataplane::wireguard::{WireGuardPeer, WireGuardPeers};
+use tartan_dataplane::{Route, Row};
+use tartan_model::{Cidr, Cipher, IfName, InterfaceAddress, Mac, Mtu, Node, Path};
+use tartan_objects::network::Network;
+use tartan_paths::{Carrier, Reason, SelectedPath};
+
+use super::encryption::{KeyState, PeerEncryption, shared_key};
+use super::kind::PathKind;
+use crate::{Choice, PeerRoutes, Scope, World};
+
+/// The interval of keepalive packets through NAT in seconds, as wg(8) recommends.
+const KEEPALIVE_SECONDS: u16 = 25;
+
+pub(super) struct WireGuard;
+
+impl PathKind for WireGuard {
+    fn why_unencrypted(&self, _: KeyState<'_>) -> Option<Reason> {
+        None
+    }
+
+    fn why_blocked(&self, world: &World, (_, peer): (&Node, &Node), _: &SelectedPath) -> Option<Reason> {
+        Some(Reason::NoKeys { peer: peer.name.clone(), cause: shared_key(world, peer)? })
+    }
+
+    fn cipher(&self, _: Option<&PeerEncryption>) -> Option<Cipher> {
+        Some(Cipher::ChaCha20Poly1305)
+    }
+
+    fn carrier(&self, _: &World, _: &Network, peer: &Node, _: bool) -> Option<Carrier> {
+        Some(Carrier::Udp(peer.wireguard?.port.get()))
+    }
+
+    fn device(&self, _: &PeerRoutes, _: &SelectedPath) -> IfName {
+        IfName::WIREGUARD
+    }
+
+    fn link_mtu(&self, _: &Network, _: &Node, _: Mtu, shared: &dyn Fn() -> Option<Mtu>) -> Option<Mtu> {
+        shared()
+    }
+
+    fn rows(&self, routes: &PeerRoutes, _: &SelectedPath, _: Mac) -> Vec<Row> {
+        let blocks = routes.blocks.iter();
+        blocks.map(|(block, source)| Row::Route(Route::onto(*block, &IfName::WIREGUARD, *source))).collect()
+    }
+
+    fn retry_metric(&self) -> Option<u32> {
+        Some(metric::RETRIED_WIREGUARD)
+    }
+}
+
+/// Returns the desired peers of the WireGuard device. They do not depend on the selected paths, because a peer may choose this
+/// path while this node takes another.
+pub fn wireguard_peers(world: &World) -> WireGuardPeers {
+    let mut all = WireGuardPeers::default();
+    let Some(own) = world.local.node() else { return all };
+    for peer in world.peers.iter().filter(|peer| shared_key(world, peer).is_none()) {
+        let Some((end, underlay)) = peer.wireguard.zip(tartan_paths::tunnel_ends(&own, peer).ok()) else {
+            continue;
+        };
+        if super::why_misdirected(world, peer, &SelectedPath { path: Path::WireGuard, underlay }).is_some() {
+            continue;
+        }
+        let has_nat = tartan_paths::is_translated(&own, peer, underlay.family);
+        let settings = WireGuardPeer {
+            endpoint: Some(SocketAddr::new(underlay.remote, end.port.get())),
+            keepalive: if has_nat { KEEPALIVE_SECONDS } else { 0 },
+            has_preshared_key: false,
+        };
+        all.peers.insert(end.key, settings);
+        let blocks = world.networks.names().flat_map(|network| world.ipam.served_blocks(network, &peer.id));
+        // A node's connection to a Service can keep the source address that the kernel chose before DNAT.
+        let addresses = peer.addresses.iter().map(InterfaceAddress::address).map(Cidr::host);
+        all.allowed.extend(blocks.chain(addresses).map(|range| (range, end.key)));
+    }
+    all
+}
+
+/// Returns why IPsec cannot work with a peer that WireGuard can reach. Unlike the result of a handshake, this is known as soon as
+/// an agent starts.
+pub(super) fn why_no_ipsec(
+    network: &Network,
+    (own, peer): (&Node, &Node),
+    path: &SelectedPath,
+) -> Option<Reason> {
+    let (here, there) =
+        own.wireguard.zip(peer.wireguard).filter(|_| network.paths.contains(&Path::WireGuard))?;
+    let cause = match [(own, here), (peer, there)].into_iter().find(|(_, end)| !end.has_ipsec) {
+        Some((node, _)) => format!("the kernel of {} lacks ESP with AES-GCM", node.name),
+        None if tartan_paths::is_translated(own, peer, path.underlay.family) => {
+            "it is not supported through NAT".into()
+        }
+        None => return None,
+    };
+    Some(Reason::NoIpsec { cause })
+}
+
+/// Returns true if all traffic to a peer takes WireGuard.
+pub(super) fn is_used_for(world: &World, peer: &Node) -> bool {
+    let choice = peer.wireguard.and_then(|_| world.decide(&Scope::Peer(peer.id)).choice);
+    matches!(choice, Some(Choice::Peer(choice))
+        if !choice.routes.is_empty() && choice.routes.iter().all(|routes| routes.selected.path == Path::WireGuard))
+}

@@ -1,0 +1,84 @@
+{{- /* Without a value, Helm adds the policy if the API server has the kind. */}}
+{{- $_ := set .Values "admissionPolicy" (ternary (semverCompare ">=1.30-0" .Capabilities.KubeVersion.Version) .Values.admissionPolicy (kindIs "invalid" .Values.admissionPolicy)) }}
+{{- if .Values.admissionPolicy }}
+# Limits each agent to the objects of its own node, which its token names.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: tartan-agents
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+    - apiGroups: [tartan.dev]
+      apiVersions: ["*"]
+      operations: [CREATE, UPDATE, DELETE]
+      resources: [nodestates, nodestates/status, nodeendpoints, addressblocks]
+    - apiGroups: [tartan.dev]
+      apiVersions: ["*"]
+      operations: [CREATE]
+      resources: [clusternetworks]
+    - apiGroups: [""]
+      apiVersions: [v1]
+      operations: [UPDATE]
+      resources: [nodes/status]
+    - apiGroups: [coordination.k8s.io]
+      apiVersions: [v1]
+      operations: [CREATE, UPDATE, DELETE]
+      resources: [leases]
+  matchConditions:
+  - name: agents
+    expression: request.userInfo.username == 'system:serviceaccount:tartan-system:tartan'
+  variables:
+  - name: node
+    expression: request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([''])[0]
+  - name: resource
+    expression: request.resource.resource
+  # The object before and after the request.
+  - name: versions
+    expression: "[dyn(oldObject), dyn(object)].filter(it, it != null)"
+  - name: new
+    expression: dyn(object)
+  validations:
+  - expression: >-
+      !(variables.resource in ['nodes', 'nodestates', 'nodeendpoints']) ||
+      variables.versions.all(it, it.metadata.name == variables.node)
+    message: an agent may change only the objects of its own node
+    reason: Forbidden
+  - expression: >-
+      variables.resource != 'nodestates' || object == null ||
+      variables.new.?spec.?node.?name.orValue(variables.node) == variables.node
+    message: an agent may publish only its own node's name
+    reason: Forbidden
+  - expression: >-
+      variables.resource != 'addressblocks' || variables.versions.all(it, it.spec.nodeName == variables.node)
+    message: an agent may change only the AddressBlocks of its own node
+    reason: Forbidden
+  - expression: >-
+      variables.resource != 'leases' || variables.versions.all(it, it.metadata.name == 'tartan-load-balancer' ||
+      it.metadata.?ownerReferences.orValue([]).exists(owner, owner.name == variables.node))
+    message: an agent may change only the Leases of its own node
+    reason: Forbidden
+  - expression: variables.resource != 'clusternetworks' || variables.new.metadata.name == 'default'
+    message: an agent may create only the ClusterNetwork default
+    reason: Forbidden
+  # A request to a Node's status can also change its metadata.
+  - expression: >-
+      variables.resource != 'nodes' || variables.versions.all(a, variables.versions.all(b,
+        a.metadata.all(key, key in ['annotations', 'managedFields', 'resourceVersion'] ||
+          key in b.metadata && a.metadata[key] == b.metadata[key]) &&
+        a.metadata.?annotations.orValue({}).all(key, key.startsWith('flannel.alpha.coreos.com/') ||
+          key in b.metadata.?annotations.orValue({}) && a.metadata.annotations[key] == b.metadata.annotations[key]) &&
+        a.status.all(key, key == 'conditions' || key in b.status && a.status[key] == b.status[key]) &&
+        a.status.?conditions.orValue([]).all(it, it.type == 'NetworkUnavailable' || it in b.status.?conditions.orValue([]))))
+    message: an agent may change only the condition NetworkUnavailable and flannel's annotations of its Node
+    reason: Forbidden
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: tartan-agents
+spec:
+  policyName: tartan-agents
+  validationActions: [Deny]
+{{- end }}

@@ -1,0 +1,167 @@
+//! Encryption without a password: nodes authenticate by the keys that they publish in the store.
+
+use std::fs;
+use std::net::UdpSocket;
+use std::thread::sleep;
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+use serde_json::Value;
+use tartan_scenarios::{Lab, Probes, Wire, inside, wait_until};
+
+use crate::encryption::end_without_loss;
+use crate::{BEAT, PATIENCE, lab, peer, set, set_password_file, wait_for_encryption};
+
+const NODES: [&str; 2] = ["n1", "n2"];
+/// How long after a node's removal its peers may still accept its packets.
+const REVOCATION_TIME: Duration = Duration::from_secs(5);
+
+fn encrypted_lab() -> Lab {
+    let lab = lab(&["--store", "etcd", "--nodes", "2", "--pods", "1", "--set", "encryption=required"]);
+    wait_for_encryption(&lab, &NODES);
+    lab
+}
+
+fn stored(lab: &Lab, key: &str) -> Value {
+    lab.ask("n1", &["get", "clusternetwork", "default"])[0]["spec"][key].take()
+}
+
+#[track_caller]
+fn wait_for_condition(lab: &Lab, node: &str, code: &str, is_present: bool) {
+    wait_until(&format!("{node} reports {code}: {is_present}"), PATIENCE, || {
+        lab.status(node)["conditions"].as_array().unwrap().iter().any(|it| it["code"] == code) == is_present
+    });
+}
+
+/// Asserts that no output, log or bundle of a node has one of its private keys.
+pub(crate) fn assert_private_keys_are_hidden(lab: &Lab, node: &str, files: &[&str]) {
+    let bundle = lab.file(node, "bundle.tar.gz").display().to_string();
+    lab.verb(node, &["bundle", &bundle]).ok();
+    let mut text = lab.on_node(node, &["tar", "-xzOf", &bundle]);
+    assert!(text.contains("tartan-sl"), "the bundle describes the tunnels");
+    text += &fs::read_to_string(lab.file(node, "tartand.log")).unwrap();
+    for verb in ["status", "peers", "nodes", "plan"] {
+        text += &lab.verb(node, &[verb, "-o", "json"]).stdout;
+    }
+    text.retain(|it| !it.is_whitespace());
+    for file in files {
+        let path = lab.file(node, "state").join(file);
+        let (key, base64) =
+            (fs::read(&path).unwrap(), lab.on_node(node, &["base64", path.to_str().unwrap()]));
+        // The kernel changes the first and the last byte of an X25519 key.
+        let middle = || key[1..31].iter();
+        let hex = middle().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat();
+        let list = middle().map(u8::to_string).collect::<Vec<_>>().join(",");
+        for form in [&hex, &list, &base64[2..40]] {
+            assert!(!text.contains(form), "{file} is readable");
+        }
+    }
+}
+
+/// Removes `n2` from the cluster while its kernel keeps its keys, and asserts that `n1` soon accepts none of its packets.
+pub(crate) fn assert_removal_revokes(lab: &Lab, silence: impl FnOnce()) {
+    let address = lab.addresses("default/p1")[0];
+    let server = inside(&lab.netns("default_p1"), || UdpSocket::bind((address, 7000))).unwrap();
+    let client = inside(&lab.netns("default_p2"), || UdpSocket::bind("0.0.0.0:0")).unwrap();
+    server.set_read_timeout(Some(BEAT * 10)).unwrap();
+    let arrives = || client.send_to(b"x", (address, 7000)).is_ok() && server.recv(&mut [0; 8]).is_ok();
+    silence();
+    wait_until("packets arrive before the removal", PATIENCE, arrives);
+    wait_until("n2 is removed", PATIENCE * 2, || {
+        sleep(Duration::from_millis(500));
+        lab.verb("n1", &["node", "leave", "n2", "--yes"]).code == 0
+    });
+    sleep(REVOCATION_TIME);
+    while server.recv(&mut [0; 8]).is_ok() {}
+    assert!((0..10).all(|_| !arrives()), "n1 still accepts packets of the removed node");
+}
+
+#[test]
+fn a_new_network_encrypts_without_a_password_and_switches_to_one_without_loss() {
+    let lab = encrypted_lab();
+    assert_eq!(stored(&lab, "authentication"), "nodeKeys");
+    wait_for_condition(&lab, "n1", "StoreWithoutTls", true);
+    assert_private_keys_are_hidden(&lab, "n1", &["sleeve.key"]);
+    let wire = Wire::listen(&lab, 2);
+    lab.assert_full(2, &[]);
+    NODES.iter().for_each(|node| set_password_file(&lab, node, "first\n"));
+    wait_for_encryption(&lab, &NODES);
+    wait_for_condition(&lab, "n1", "PasswordUnused", true);
+    assert!(lab.full_within(PATIENCE).is_some());
+    let streams = Probes::between_all(&lab, &["p1", "p2"], BEAT);
+    for mode in ["password", "nodeKeys", "password"] {
+        set(&lab, "authentication", mode.into());
+    }
+    // Sessions of the other mode end after 5 s.
+    sleep(Duration::from_secs(6));
+    end_without_loss(streams);
+    wait_for_condition(&lab, "n1", "PasswordUnused", false);
+
+    // A lost password does not bring back node keys.
+    lab.end_agent("n2", Signal::SIGTERM);
+    fs::remove_file(lab.file("n2", "password")).unwrap();
+    lab.start_agent("n2");
+    wait_for_condition(&lab, "n2", "PasswordFileUnusable", true);
+    lab.assert_cut(&[("p1", "p2")], &[]);
+    let heard = wire.end();
+    assert!(heard.frames > 100 && heard.secrets == 0, "{heard:?}");
+}
+
+#[test]
+fn a_network_keeps_the_password_that_it_was_created_with() {
+    let lab = lab(&["--store", "etcd", "--preset", "weave", "--nodes", "2", "--pods", "1"]);
+    assert_eq!(stored(&lab, "authentication"), "password");
+    lab.apply("default", "{preset: weave}").ok();
+    lab.apply("second", "{pools: [{cidr: 10.9.0.0/16}], vxlan: {vni: 9}}").ok();
+    assert_eq!(
+        (stored(&lab, "authentication"), stored(&lab, "wireguardFallback")),
+        ("password".into(), Value::Null)
+    );
+    let refused = lab.apply(
+        "second",
+        "{pools: [{cidr: 10.9.0.0/16}], vxlan: {vni: 9}, encryption: required, paths: [wireguard]}",
+    );
+    assert!(refused.code == 2 && refused.stderr.contains("needs node keys"), "{}", refused.stderr);
+}
+
+#[test]
+fn a_key_that_two_nodes_publish_gets_no_session() {
+    let lab = encrypted_lab();
+    let [own, copy] = NODES.map(|node| lab.file(node, "state").join("sleeve.key"));
+    lab.end_agent("n2", Signal::SIGTERM);
+    fs::copy(own, &copy).unwrap();
+    lab.start_agent("n2");
+    wait_for_condition(&lab, "n1", "NodeKeyShared", true);
+    assert!(peer(&lab, "n1", "n2")["blocked"].to_string().contains("publish the same key"));
+    lab.assert_cut(&[("p1", "p2")], &[]);
+    // The remedy in the message works.
+    lab.end_agent("n2", Signal::SIGTERM);
+    fs::remove_file(copy).unwrap();
+    lab.start_agent("n2");
+    assert!(lab.full_within(PATIENCE).is_some());
+}
+
+#[test]
+fn a_removed_node_is_shut_out() {
+    let lab = encrypted_lab();
+    // The agent of n2 loses the store, but keeps its sleeve running.
+    let rule =
+        "table inet other { chain out { type filter hook output priority 0; tcp dport 2379-2400 drop; }; }";
+    assert_removal_revokes(&lab, || drop(lab.on_node("n2", &["nft", rule])));
+}
+
+#[test]
+fn a_kernel_without_wireguard_uses_the_sleeve_and_says_so() {
+    let lab = encrypted_lab();
+    if lab.lab(&["node", "exec", "n1", "--", "ip", "link", "add", "probe", "type", "wireguard"]).code == 0 {
+        println!("SKIPPED: this kernel has WireGuard");
+        return;
+    }
+    wait_for_condition(&lab, "n1", "WireGuardUnavailable", false);
+    set(&lab, "paths", serde_json::json!(["wireguard"]));
+    wait_for_condition(&lab, "n1", "WireGuardUnavailable", true);
+    assert!(lab.full_within(PATIENCE).is_some());
+    let row = peer(&lab, "n1", "n2");
+    assert_eq!([&row["path"], &row["blocked"][0]["code"]], ["sleeve", "NoWireGuard"]);
+    assert_eq!(lab.apply("default", "{paths: [wireguard]}").code, 2, "without encryption");
+}

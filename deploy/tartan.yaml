@@ -25,10 +25,6 @@ rules:
 - apiGroups: [""]
   resources: [services, endpoints]
   verbs: [get, list, watch]
-# To give Services of type LoadBalancer their addresses.
-- apiGroups: [""]
-  resources: [services/status]
-  verbs: [patch]
 - apiGroups: [discovery.k8s.io]
   resources: [endpointslices]
   verbs: [get, list, watch]
@@ -76,14 +72,10 @@ rules:
   - tier.stagedglobalnetworkpolicies
   - tier.stagednetworkpolicies
   verbs: [get, list, watch]
+# Agents create the network if it is missing. Only the installer may change it.
 - apiGroups: [tartan.dev]
   resources: [clusternetworks]
   verbs: [create, get, list, watch]
-# To apply changed settings of this manifest.
-- apiGroups: [tartan.dev]
-  resources: [clusternetworks]
-  resourceNames: [default]
-  verbs: [patch]
 - apiGroups: [tartan.dev]
   resources: [nodestates, nodeendpoints, addressblocks]
   verbs: [create, delete, get, list, patch, watch]
@@ -119,6 +111,26 @@ subjects:
 - kind: ServiceAccount
   name: tartan
   namespace: tartan-system
+---
+# To give Services of type LoadBalancer their addresses.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: tartan-load-balancer
+rules:
+- apiGroups: [""]
+  resources: [services/status]
+  verbs: [patch]
+---
+# Agents get this role by the setting `loadBalancers`, or from the installer if an IPPool for load balancers exists.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: tartan-load-balancer
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: tartan-load-balancer
 ---
 # Kubelets renew these leases to show that their nodes are alive.
 apiVersion: rbac.authorization.k8s.io/v1
@@ -187,7 +199,7 @@ data:
     cni_config_dir = "/etc/cni/net.d"
     sysctl_dir = "/host/proc/sys"
     bpf_dir = "/host/bpf/tartan"
-  # An agent that starts creates this network, or applies the keys that have changed here.
+  # The installer creates this network, or applies the keys that have changed here.
   network.yaml: |
     apiVersion: tartan.dev/v1alpha1
     kind: ClusterNetwork
@@ -250,6 +262,9 @@ spec:
       - name: create-network
         image: "tartan:0.3.0-dev"
         command: [tartan, create-network, /etc/tartan/network.yaml]
+        env:
+        # A variable instead of a flag, because the images of earlier releases ignore it.
+        - {name: TARTAN_NETWORK_STEP, value: create}
         resources: {"requests":{"cpu":"100m","memory":"100Mi"}}
         securityContext:
           seLinuxOptions: {type: spc_t}
@@ -260,6 +275,7 @@ spec:
         volumeMounts:
         - {name: config, mountPath: /etc/tartan/network.yaml, subPath: network.yaml}
         - {name: state, mountPath: /var/lib/tartan, readOnly: true}
+        - {name: secret-encryption, mountPath: /etc/tartan/secrets/encryption, readOnly: true}
       containers:
       - name: tartand
         image: "tartan:0.3.0-dev"
@@ -334,6 +350,129 @@ spec:
         hostPath: {path: /sys/fs/bpf}
       - name: tun
         hostPath: {path: /dev/net, type: DirectoryOrCreate}
+      - name: secret-encryption
+        secret: {secretName: encryption, defaultMode: 0400, optional: true}
+---
+# The installer applies the manifest's settings to the ClusterNetwork, under an account that agents do not have.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: tartan-installer
+  namespace: tartan-system
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: tartan-installer
+rules:
+- apiGroups: [tartan.dev]
+  resources: [clusternetworks]
+  verbs: [create, list]
+- apiGroups: [tartan.dev]
+  resources: [clusternetworks]
+  resourceNames: [default]
+  verbs: [patch]
+- apiGroups: [tartan.dev]
+  resources: [nodestates]
+  verbs: [list]
+# To find the cluster's pod ranges.
+- apiGroups: [""]
+  resources: [nodes, pods]
+  verbs: [list]
+# A kubelet may mount an outdated copy of the settings.
+- apiGroups: [""]
+  resources: [configmaps]
+  resourceNames: [tartan]
+  verbs: [list]
+# To let agents assign LoadBalancer addresses if an IPPool has such addresses.
+- apiGroups: [projectcalico.org, crd.projectcalico.org]
+  resources: [ippools]
+  verbs: [list]
+- apiGroups: [rbac.authorization.k8s.io]
+  resources: [clusterrolebindings]
+  resourceNames: [tartan-load-balancer]
+  verbs: [patch]
+- apiGroups: [rbac.authorization.k8s.io]
+  resources: [clusterroles]
+  resourceNames: [tartan-load-balancer]
+  verbs: [bind]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: tartan-installer
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: tartan-installer
+subjects:
+- kind: ServiceAccount
+  name: tartan-installer
+  namespace: tartan-system
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  # A Job cannot be changed, so other settings need another name.
+  name: tartan-installer-bcc4855d
+  namespace: tartan-system
+  annotations:
+    argocd.argoproj.io/hook: Sync
+spec:
+  # The Job must be gone before the same manifest is applied again, as in a rollback. That also ends its token.
+  ttlSecondsAfterFinished: 0
+  activeDeadlineSeconds: 3600
+  template:
+    spec:
+      serviceAccountName: tartan-installer
+      restartPolicy: Never
+      # The pod network may be what the revision repairs.
+      hostNetwork: true
+      dnsPolicy: Default
+      priorityClassName: system-cluster-critical
+      nodeSelector: {kubernetes.io/os: linux}
+      tolerations:
+      - {operator: Exists, effect: NoSchedule}
+      affinity:
+        # The pod's token may change the network, so it should stay off the nodes that run workloads.
+        nodeAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+          - weight: 100
+            preference:
+              matchExpressions:
+              - {key: node-role.kubernetes.io/control-plane, operator: Exists}
+        # Nodes that have an agent can pull the image.
+        podAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+          - weight: 100
+            podAffinityTerm:
+              topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app.kubernetes.io/name: tartan}
+      containers:
+      - name: update-network
+        image: "tartan:0.3.0-dev"
+        command: [tartan, create-network, /etc/tartan/network.yaml]
+        env:
+        # Variables instead of flags, because the images of earlier releases ignore them.
+        - {name: TARTAN_NETWORK_STEP, value: update}
+        terminationMessagePolicy: FallbackToLogsOnError
+        resources:
+          requests: {cpu: 10m, memory: 20Mi}
+        securityContext:
+          runAsNonRoot: true
+          runAsUser: 65534
+          capabilities: {drop: [ALL]}
+          allowPrivilegeEscalation: false
+          readOnlyRootFilesystem: true
+          seccompProfile: {type: RuntimeDefault}
+        volumeMounts:
+        - {name: config, mountPath: /etc/tartan/network.yaml, subPath: network.yaml}
+        - {name: secret-encryption, mountPath: /etc/tartan/secrets/encryption, readOnly: true}
+      volumes:
+      - name: config
+        configMap: {name: tartan}
+      # The container only checks that the file exists, and cannot read it.
       - name: secret-encryption
         secret: {secretName: encryption, defaultMode: 0400, optional: true}
 ---
@@ -512,7 +651,7 @@ spec:
                 type: array
                 minItems: 1
                 maxItems: 64
-                items: {type: string, enum: [direct, vxlan, sleeve, relay]}
+                items: {type: string, enum: [direct, vxlan, wireguard, sleeve, relay]}
               attachment:
                 description: Whether pods are ports of a bridge, or each has its own route.
                 type: string
@@ -611,10 +750,17 @@ spec:
                           type: string
                           enum: [provider, customer, peer, rs-server, rs-client]
                         bfd: {type: boolean, description: Whether nodes detect the router's failure by BFD.}
-              encryption:
+              authentication:
                 description: >-
-                  Whether packets between nodes are encrypted: off, preferred or required. The password is in the Secret
-                  `encryption`.
+                  How nodes prove their identity for encryption: by their published keys (nodeKeys), or by the password in the
+                  Secret `encryption`. Without a value in any network, they use the password.
+                type: string
+                enum: [nodeKeys, password]
+              wireguardFallback:
+                description: Whether encrypted traffic tries WireGuard before the sleeve. It needs node keys. The default is false.
+                type: boolean
+              encryption:
+                description: "Whether packets between nodes are encrypted: off, preferred or required."
                 # A bare `off` reaches the API server as the boolean.
                 x-kubernetes-preserve-unknown-fields: true
                 enum: ["off", preferred, required, false]

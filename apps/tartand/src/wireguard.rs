@@ -1,6 +1,7 @@
 //! The agent's component for the path `wireguard`. The reconciler creates the device and its routes. This component decides when
 //! the node has a device, and keeps the device's key, port and peers as desired.
 
+use std::net::{Ipv4Addr, UdpSocket};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -10,7 +11,7 @@ use tartan_dataplane::wireguard::WireGuardPeers;
 use tartan_decide::{Scope, Update, World, query};
 use tartan_handshake::Identity;
 use tartan_kernel::{Kernel, WireGuard as Socket};
-use tartan_model::{Code, Family, IfName, Path, Port, WireGuardEnd};
+use tartan_model::{Code, IfName, Path, Port, WireGuardEnd};
 use tartan_objects::network::Network;
 use tracing::{info, warn};
 use zeroize::Zeroizing;
@@ -73,7 +74,7 @@ impl WireGuard {
     /// would make peers remove this node.
     pub(crate) fn start(config: WireGuardConfig, kernel: &mut Kernel, state: &mut NodeState) -> WireGuard {
         let was_used = config.key_file.exists();
-        let device = was_used.then(|| Device::open(&config, kernel).ok()).flatten();
+        let device = was_used.then(|| Device::open(&config, kernel, state.world()).ok()).flatten();
         let device = device.and_then(|mut device| device.socket.read().is_ok().then_some(device));
         state.apply(Update::WireGuard(device.as_ref().map(|device| device.end)));
         WireGuard { config: Some(config), device, ..WireGuard::default() }
@@ -107,8 +108,8 @@ impl WireGuard {
             return;
         }
         self.end_at = None;
-        if self.device.is_none() && self.retry_at.is_none() {
-            match Device::open(config, kernel) {
+        if self.device.is_none() && self.retry_at.is_none() && state.world().local.uplink().is_some() {
+            match Device::open(config, kernel, state.world()) {
                 Ok(device) => {
                     state.apply(Update::WireGuard(Some(device.end)));
                     self.device = Some(device);
@@ -160,10 +161,18 @@ impl WireGuard {
 }
 
 impl Device {
-    fn open(config: &WireGuardConfig, kernel: &mut Kernel) -> anyhow::Result<Device> {
-        let socket = Socket::open().context(NO_MODULE)?;
+    fn open(config: &WireGuardConfig, kernel: &mut Kernel, world: &World) -> anyhow::Result<Device> {
+        let mut socket = Socket::open().context(NO_MODULE)?;
+        // Routes move to a new device at once, so it must not turn out to be unusable afterwards.
+        let port = config.port.get();
+        if !socket.read().is_ok_and(|found| found.port == port) {
+            UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))
+                .with_context(|| format!("cannot use UDP port {port}; set wireguard_port to a free port"))?;
+        }
         let private_key = private_key(&config.key_file)?;
-        let has_ipsec = Family::ALL.into_iter().any(|family| kernel.check_esp(family).is_ok());
+        let mut addresses = world.local.uplink().into_iter().flat_map(|uplink| &uplink.addresses).peekable();
+        let has_ipsec =
+            addresses.peek().is_some() && addresses.all(|it| kernel.check_esp(it.family()).is_ok());
         let end = WireGuardEnd { port: config.port, key: Identity::new(*private_key).public(), has_ipsec };
         let desired = WireGuardPeers::default();
         Ok(Device {

@@ -18,6 +18,10 @@ spec:
       apiVersions: ["*"]
       operations: [CREATE]
       resources: [clusternetworks]
+    - apiGroups: [tartan.dev]
+      apiVersions: ["*"]
+      operations: [UPDATE]
+      resources: [clusternetworks/status]
     - apiGroups: [""]
       apiVersions: [v1]
       operations: [UPDATE]
@@ -39,6 +43,9 @@ spec:
     expression: "[dyn(oldObject), dyn(object)].filter(it, it != null)"
   - name: new
     expression: dyn(object)
+  # For each version of a ClusterNetwork, its condition LastAccepted, if it has one.
+  - name: accepted
+    expression: variables.versions.map(it, it.?status.?conditions.orValue([]).filter(c, c.type == 'LastAccepted'))
   validations:
   - expression: >-
       !(variables.resource in ['nodes', 'nodestates', 'nodeendpoints']) ||
@@ -59,8 +66,24 @@ spec:
       it.metadata.?ownerReferences.orValue([]).exists(owner, owner.name == variables.node))
     message: an agent may change only the Leases of its own node
     reason: Forbidden
-  - expression: variables.resource != 'clusternetworks' || variables.new.metadata.name == 'default'
+  # Otherwise a node's keys would stay trusted after its Node is deleted.
+  - expression: >-
+      !(variables.resource in ['nodestates', 'nodeendpoints', 'addressblocks']) || object == null ||
+      !has(variables.new.metadata.finalizers) && has(variables.new.metadata.ownerReferences) &&
+      variables.new.metadata.ownerReferences.all(it, it.apiVersion == 'v1' && it.kind == 'Node' && it.name == variables.node)
+    message: an agent may write only objects that are deleted together with its Node
+    reason: Forbidden
+  - expression: variables.resource != 'clusternetworks' || oldObject != null || variables.new.metadata.name == 'default'
     message: an agent may create only the ClusterNetwork default
+    reason: Forbidden
+  # A starting agent trusts the record of an earlier generation, and checks that of the current one against the spec.
+  - expression: >-
+      variables.resource != 'clusternetworks' || oldObject == null ||
+      variables.accepted[1].all(it, it.observedGeneration <= variables.new.metadata.generation) &&
+      variables.accepted[0].all(old, variables.accepted[1].exists(it,
+        it.observedGeneration == variables.new.metadata.generation || it.observedGeneration > old.observedGeneration ||
+        it.observedGeneration == old.observedGeneration && it.message == old.message))
+    message: an agent may not go back to an earlier version of the ClusterNetwork
     reason: Forbidden
   # A request to a Node's status can also change its metadata.
   - expression: >-

@@ -65,7 +65,13 @@ metadata:
   name: tartan-installer
   namespace: tartan-system
   annotations:
+{{- /* A first installation needs no Job, and may have no node yet to run it. */}}
+{{- $hasKind := lookup "apiextensions.k8s.io/v1" "CustomResourceDefinition" "" "clusternetworks.tartan.dev" }}
+{{- if and $hasKind (lookup "tartan.dev/v1alpha1" "ClusterNetwork" "" "default") }}
+    helm.sh/hook: post-install,post-upgrade,post-rollback
+{{- else }}
     helm.sh/hook: post-upgrade,post-rollback
+{{- end }}
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
     helm.sh/hook-output-log-policy: hook-failed
 spec:

@@ -89,7 +89,12 @@ impl Kernel {
         }
         let names = steps.iter().filter_map(|step| match step {
             Step::Create {
-                row: Row::Link(Link { name, kind: LinkKind::Vxlan { .. } | LinkKind::Tun, .. }),
+                row:
+                    Row::Link(Link {
+                        name,
+                        kind: LinkKind::Vxlan { .. } | LinkKind::Tun | LinkKind::WireGuard,
+                        ..
+                    }),
             } => Some(name),
             _ => None,
         });

@@ -305,7 +305,7 @@ impl Node<'_> {
                 roles.insert(index, LinkRole::Pod);
             } else if is_ours && setup.tunnels.contains(name) {
                 roles.insert(index, LinkRole::Tunnel);
-            } else if is_ours && *name == IfName::SLEEVE {
+            } else if is_ours && [IfName::SLEEVE, IfName::WIREGUARD].contains(name) {
                 roles.insert(index, LinkRole::Sleeve);
             } else if is_ours && *name == IfName::SEGMENT {
                 roles.insert(index, LinkRole::SegmentSleeve);

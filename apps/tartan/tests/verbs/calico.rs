@@ -41,7 +41,7 @@ fn canal_becomes_its_preset_and_keeps_its_encryption() {
     assert_eq!(import(&[config("wireguard")]).0["encryption"], "required");
     let pod = json!({"containers": [{"env": [{"name": "FELIX_WIREGUARDENABLED", "value": "1"}]}]});
     let daemon_set = json!({"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "canal"}, "spec": {"template": {"spec": pod}}});
-    assert_eq!(import(&[config("vxlan"), format!("---\n{daemon_set}\n")]).0["encryption"], "required");
+    assert_eq!(import(&[config("vxlan"), format!("---\n{daemon_set}\n")]).0["paths"], json!(["wireguard"]));
 }
 
 #[test]
@@ -89,8 +89,8 @@ fn an_export_becomes_a_network_and_a_report() {
         ),
     ]);
     let expected = json!({
-        "preset": "calico", "pools": [{"cidr": "192.168.0.0/16", "blockSize": 26}], "paths": ["direct", "vxlan"],
-        "masquerade": true, "masqueradeExempt": ["192.0.2.0/24"], "encryption": "required",
+        "preset": "calico", "pools": [{"cidr": "192.168.0.0/16", "blockSize": 26}], "paths": ["wireguard"],
+        "masquerade": true, "masqueradeExempt": ["192.0.2.0/24"], "encryption": "required", "authentication": "nodeKeys",
     });
     for (key, value) in expected.as_object().unwrap() {
         assert_eq!(spec[key], *value, "{key}");
@@ -107,7 +107,7 @@ fn an_export_becomes_a_network_and_a_report() {
         "changed: Installation/default calicoNetwork.mtu=1480",
         "without effect: FelixConfiguration/default prometheusMetricsEnabled=true: set `metrics_listen`",
         "without effect: GlobalNetworkPolicy/dns: Tartan rejects this object: standard input:14:",
-        "ports to open between nodes: 179/tcp (BGP), 3784/udp (BFD), 4789/udp (VXLAN), 8473/udp (encryption), IP protocol 50",
+        "ports to open between nodes: 179/tcp (BGP), 3784/udp (BFD), 8473/udp (encryption), 8477/udp (encryption), ICMP",
     ] {
         assert!(report.lines().any(|line| line.starts_with(start)), "{start}\n{report}");
     }

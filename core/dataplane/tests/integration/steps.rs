@@ -387,8 +387,8 @@ fn refusals_say_why() {
         ),
         (
             refusal(&host, &[made("br0", "tartan")]),
-            "br0 is not a valid tartan interface name: expected tartan.N, tart6.N, tartanN, tartan-sl, tartan-l2, or \
-             tt and 12 hexadecimal digits",
+            "br0 is not a valid tartan interface name: expected tartan.N, tart6.N, tartanN, tartan-sl, tartan-l2, \
+             tartan-wg, or tt and 12 hexadecimal digits",
         ),
         (
             refusal(&host, &[made("tartan8", "mine")]),

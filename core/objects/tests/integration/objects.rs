@@ -22,7 +22,7 @@ fn refused_spec(spec: &str) -> String {
 
 #[test]
 fn unknown_and_duplicate_keys_are_rejected() {
-    assert_snapshot!(refused_spec("  pool: []"), @"net.yaml:5:3: unknown field `pool`, expected one of preset, pools, fabric, paths, attachment, vxlan, bgp, masquerade, masqueradeExempt, mtu, policy, egressToNode, encryption, serviceMesh, fastPath, flowLog, nodeSourceAddress, services, serviceRanges, trustedResolvers, lookupGraceSeconds");
+    assert_snapshot!(refused_spec("  pool: []"), @"net.yaml:5:3: unknown field `pool`, expected one of preset, pools, fabric, paths, attachment, vxlan, bgp, masquerade, masqueradeExempt, mtu, policy, egressToNode, encryption, authentication, wireguardFallback, serviceMesh, fastPath, flowLog, nodeSourceAddress, services, serviceRanges, trustedResolvers, lookupGraceSeconds");
     assert_snapshot!(refused_spec("  vxlan: {vni: 1, prot: 8472}"), @"net.yaml:5:19: unknown field `prot`, expected one of vni, port, driver");
     assert_snapshot!(refused_spec("  preset: flannel\n  preset: flannel"), @"net.yaml:6:3: duplicate mapping key: preset");
 }
@@ -66,7 +66,7 @@ fn invalid_pools_are_rejected() {
 fn unsupported_values_are_rejected() {
     assert_snapshot!(refused_spec("  preset: cilium"), @"net.yaml:5:11: preset cilium is not supported; use flannel, canal, calico or weave");
     assert_snapshot!(refused_spec("  fabric: routed"), @"net.yaml:5:11: fabric routed is not supported; use overlay or bgp");
-    assert_snapshot!(refused_spec("  paths: [vxlan, ipip]"), @"net.yaml:5:18: path ipip is not supported; use direct, vxlan, sleeve or relay");
+    assert_snapshot!(refused_spec("  paths: [vxlan, ipip]"), @"net.yaml:5:18: path ipip is not supported; use direct, vxlan, wireguard, sleeve or relay");
     assert_snapshot!(refused_spec("  paths: []"), @"net.yaml:1: spec.paths: the list is empty; add at least one path");
     assert_snapshot!(refused_spec("  encryption: always"), @"net.yaml:5:15: encryption always is not supported; use off, preferred or required");
 }

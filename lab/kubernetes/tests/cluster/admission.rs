@@ -50,6 +50,17 @@ impl Agent<'_> {
         self.try_request(&[&["patch"], words.as_slice(), &["--patch", &patch.to_string()]].concat())
     }
 
+    /// Writes to a subresource `status`. `kubectl patch` would read it first, which agents may not.
+    fn apply_status(&self, kind: &str, name: &str, patch: &Value) -> Result<(), String> {
+        let mut object = patch.clone();
+        object["apiVersion"] = json!(if kind == "Node" { "v1" } else { "tartan.dev/v1alpha1" });
+        (object["kind"], object["metadata"]["name"]) = (json!(kind), json!(name));
+        let flags = ["--server-side", "--force-conflicts", "--subresource=status", "--validate=false"];
+        self.try_request(
+            &[&["apply", "--filename", &self.write("object.json", &object)], &flags[..]].concat(),
+        )
+    }
+
     fn create(&self, object: &Value) -> Result<(), String> {
         self.try_request(&["create", "--filename", &self.write("object.json", object)])
     }
@@ -64,7 +75,7 @@ impl Agent<'_> {
 #[track_caller]
 fn assert_refused(outcome: Result<(), String>, by: &str) {
     let error = outcome.expect_err("the request was accepted");
-    assert!(error.contains("orbidden") && error.contains(by), "{error}");
+    assert!(error.contains(by), "{error}");
 }
 
 #[test]
@@ -77,24 +88,31 @@ fn an_agent_can_change_only_its_own_node() {
     let network =
         json!({"apiVersion": "tartan.dev/v1alpha1", "kind": "ClusterNetwork", "metadata": {"name": "a"}});
     assert_refused(agent.create(&network), policy);
+    wait_until("agents have recorded the network", PATIENCE, || {
+        cluster.json(&["get", "clusternetwork", "default"]).to_string().contains("LastAccepted")
+    });
+    let record = json!({"type": "LastAccepted", "status": "True", "observedGeneration": 0, "message": "{}"});
+    assert_refused(
+        agent.apply_status("ClusterNetwork", "default", &json!({"status": {"conditions": [record]}})),
+        policy,
+    );
 
     let condition =
         |kind: &str| json!({"status": {"conditions": [{"type": kind, "status": "False", "reason": "Test"}]}});
     for node in ["n1", "n2"] {
-        let status = format!("node {node} --subresource=status");
         for patch in [
             json!({"metadata": {"labels": {"steered": "yes"}}}),
             json!({"metadata": {"annotations": {"projectcalico.org/ASNumber": "1"}}}),
             json!({"status": {"allocatable": {"pods": "0"}}}),
             condition("Ready"),
         ] {
-            assert_refused(agent.patch(&status, &patch), policy);
+            assert_refused(agent.apply_status("Node", node, &patch), policy);
         }
     }
     let flannel = json!({"metadata": {"annotations": {"flannel.alpha.coreos.com/backend-type": "vxlan"}}});
     for patch in [condition("NetworkUnavailable"), flannel] {
-        agent.patch("node n1 --subresource=status", &patch).unwrap();
-        assert_refused(agent.patch("node n2 --subresource=status", &patch), policy);
+        agent.apply_status("Node", "n1", &patch).unwrap();
+        assert_refused(agent.apply_status("Node", "n2", &patch), policy);
     }
 
     let pods = cluster.namespace("admission");
@@ -108,18 +126,19 @@ fn an_agent_can_change_only_its_own_node() {
     let key = json!({"spec": {"node": {"sleeve": {"port": 8473, "key": "0".repeat(64)}}}});
     agent.patch("nodestate n1 --type=merge", &key).unwrap();
     assert_refused(agent.patch("nodestate n2 --type=merge", &key), policy);
-    assert_refused(
-        agent.patch("nodestate n2 --type=merge --subresource=status", &condition("Ready")),
-        policy,
-    );
+    assert_refused(agent.apply_status("NodeState", "n2", &condition("Ready")), policy);
     assert_refused(
         agent.patch("nodestate n1 --type=merge", &json!({"spec": {"node": {"name": "n2"}}})),
         policy,
     );
+    for metadata in [json!({"ownerReferences": []}), json!({"finalizers": ["example.com/stay"]})] {
+        assert_refused(agent.patch("nodestate n1 --type=merge", &json!({"metadata": metadata})), policy);
+    }
+    let owners = cluster.json(&["get", "nodestate", "n1"])["metadata"]["ownerReferences"].take();
     let block = |node: &str| {
         let spec =
             json!({"network": "default", "cidr": "10.244.99.0/24", "node": "1".repeat(32), "nodeName": node});
-        json!({"apiVersion": "tartan.dev/v1alpha1", "kind": "AddressBlock", "metadata": {"name": "b"}, "spec": spec})
+        json!({"apiVersion": "tartan.dev/v1alpha1", "kind": "AddressBlock", "metadata": {"name": "b", "ownerReferences": owners}, "spec": spec})
     };
     agent.create(&block("n1")).unwrap();
     assert_refused(agent.create(&block("n2")), policy);

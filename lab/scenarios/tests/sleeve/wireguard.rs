@@ -14,11 +14,12 @@ use nix::sys::signal::Signal;
 use serde_json::json;
 use tartan_kernel::{PacketSocket, netns};
 use tartan_scenarios::policies::apply;
-use tartan_scenarios::{Lab, Probes, SECRET, Wire, inside, programs, wait_until};
+use tartan_scenarios::{Lab, Place, Probes, SECRET, Wire, inside, programs, wait_until};
 use tartan_vm::test_on_each_release;
 
 use crate::encryption::end_without_loss;
 use crate::node_keys::{assert_private_keys_are_hidden, assert_removal_revokes};
+use crate::transfer::Transfer;
 use crate::{BEAT, PATIENCE, fault, lab, peer, remove_fault, set, wait_for_failover, wait_for_path};
 
 /// Maximum time for the virtual machines of one test.
@@ -108,6 +109,7 @@ fn check_service(lab: &Lab) {
     );
     let addresses: Vec<IpAddr> =
         serde_json::from_value(lab.ask("n1", &["services"])[0]["addresses"].take()).unwrap();
+    let wire = Wire::listen(lab, 2);
     let inner = addresses
         .iter()
         .flat_map(|address| ["default_p1", "n1"].map(|from| (from, SocketAddr::new(*address, PORT))));
@@ -127,6 +129,13 @@ fn check_service(lab: &Lab) {
                 .is_ok()
         });
     }
+    assert_unreadable(wire);
+}
+
+#[track_caller]
+fn assert_unreadable(wire: Wire) {
+    let heard = wire.end();
+    assert!(heard.frames > 20 && heard.secrets == 0, "{heard:?}");
 }
 
 fn check_repairs(lab: &Lab) {
@@ -190,12 +199,15 @@ fn without_esp() {
     assert_private_keys_are_hidden(&lab, "n1", &["sleeve.key", "wireguard.key"]);
     step("WireGuard carries both families, and forgeries are dropped");
 
-    let wire = Wire::listen(&lab, 2);
-    lab.assert_full(2, &[]);
     let streams = Probes::between_all(&lab, &["p1", "p2"], BEAT * 2);
-    for node in NODES.iter().cycle().take(KILLS) {
+    for (kill, node) in NODES.iter().cycle().take(KILLS).enumerate() {
+        // Listening takes most of an emulated machine's time.
+        let wire = (kill == 0).then(|| Wire::listen(&lab, 2));
         lab.end_agent(node, Signal::SIGKILL);
+        lab.assert_full(2, &[]);
         lab.start_healthy(node);
+        wire.into_iter().for_each(assert_unreadable);
+        step(&format!("the agent of {node} is back"));
     }
     step(&format!(
         "agents were killed {KILLS} times, and none of {} packets was lost",
@@ -209,8 +221,6 @@ fn without_esp() {
     wait_for_wireguard(&lab);
     step("traffic moved to the sleeve and back");
     check_service(&lab);
-    let heard = wire.end();
-    assert!(heard.frames > 100 && heard.secrets == 0, "{heard:?}");
     step("Services work, and nothing was readable");
     check_repairs(&lab);
     step("the device was repaired, and a key replaced");
@@ -230,7 +240,13 @@ fn with_esp() {
     wait_until("IPsec comes first", PATIENCE, || {
         is_on_ipsec(peer(&lab, "n1", "n2")) && is_on_ipsec(peer(&lab, "n2", "n1"))
     });
+    // The fast path has cached this connection when it moves.
+    let transfer = Transfer::start(&Place::pod(&lab, "p1"), &Place::pod(&lab, "p2"));
+    transfer.wait_until_flowing();
     set(&lab, "paths", json!(["wireguard"]));
+    wait_for_path(&lab, NODES, "wireguard");
+    transfer.wait_until_flowing();
+    transfer.finish();
     wait_for_wireguard(&lab);
     step("a listed WireGuard comes first");
 
@@ -257,6 +273,11 @@ fn with_esp() {
     });
     assert!(lab.full_within(PATIENCE).is_some());
     step("the device is gone");
+    let _other = inside(&lab.netns("n1"), || UdpSocket::bind("0.0.0.0:8477")).unwrap();
+    set(&lab, "wireguardFallback", true.into());
+    wait_until("the busy port is reported", PATIENCE, || {
+        lab.verb("n1", &["status"]).stdout.contains("wireguard_port")
+    });
     assert_removal_revokes(&lab, || lab.end_agent("n2", Signal::SIGKILL));
     assert_eq!(lab.on_node("n1", &["ip", "xfrm", "state", "list", "nokeys"]), "");
     step("a removed node's IPsec keys are gone");

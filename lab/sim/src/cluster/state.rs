@@ -27,6 +27,7 @@ pub(super) enum Reachability {
 }
 
 /// Something that an agent's backend writes.
+#[allow(clippy::large_enum_variant, reason = "most messages are commands")]
 pub(super) enum Write {
     Command(ClusterCommand),
     /// What the cluster has lost, unless another node was quicker.

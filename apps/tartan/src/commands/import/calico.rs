@@ -330,6 +330,8 @@ impl Import {
     }
 
     fn finish(mut self) -> Result<(ClusterNetwork, Report), String> {
+        // So far, only Felix's WireGuard switch can have set this key.
+        let uses_wireguard = self.spec.contains_key("encryption");
         match self.canal.take() {
             Some(flannel) => {
                 self.spec.retain(|key, _| !["bgp", "nodeSourceAddress"].contains(&key.as_str()));
@@ -337,6 +339,10 @@ impl Import {
                 self.pools.0.clear();
             }
             None => self.write_pools(),
+        }
+        if uses_wireguard {
+            self.spec.insert("paths".into(), json!(["wireguard"]));
+            self.spec.insert("authentication".into(), "nodeKeys".into());
         }
         self.write_mtu();
         for ((kind, is_read), count) in &self.counts {
@@ -366,12 +372,7 @@ impl Import {
             let note = "the ClusterNetwork treats all pools alike; export the cluster's IPPools too";
             self.report.add("differences between pools", without_effect(note));
         }
-        let is_encrypted = self.spec.contains_key("encryption");
         let mode = self.pools.tunnel_mode();
-        if is_encrypted {
-            self.spec.insert("paths".into(), json!(["wireguard"]));
-            self.spec.insert("authentication".into(), "nodeKeys".into());
-        }
         if mode != TunnelMode::Never && self.spec.get("vxlan").is_none_or(|it| it.get("port").is_none()) {
             felix::set_vxlan(&mut self.spec, "port", VXLAN_PORT);
         }

@@ -226,7 +226,7 @@ mod tests {
     fn wrong_settings_are_named() {
         let refused = |word: &str| manifest_of(&[word]).unwrap_err().to_string();
         assert!(refused("colour=blue").starts_with("--set colour: unknown field `colour`"));
-        assert!(refused("colour=blue").contains("other settings are apiServerHost, "));
+        assert!(refused("colour=blue").contains("other settings are admissionPolicy, "));
         assert!(
             refused("metrics=7").starts_with("--set metrics: ") && !refused("metrics=7").contains("other")
         );

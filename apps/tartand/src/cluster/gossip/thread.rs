@@ -41,6 +41,7 @@ const DNS_INTERVAL: Duration = Duration::from_secs(10);
 const VIEW_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A message to the mesh thread.
+#[allow(clippy::large_enum_variant, reason = "most messages are commands")]
 pub(super) enum Command {
     /// A command from the agent's event loop.
     Agent(ClusterCommand),

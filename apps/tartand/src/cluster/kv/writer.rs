@@ -32,6 +32,7 @@ const WRITING: &str = "cannot write to the store, trying again";
 const RENEWING: &str = "cannot renew the lease on the node's name";
 
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "most messages are commands")]
 pub(super) enum Write {
     /// A command from the agent's event loop.
     Command(ClusterCommand),

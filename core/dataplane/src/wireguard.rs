@@ -2,7 +2,7 @@
 //!
 //! They are not rows, because the kernel does not report their changes. The private key never appears here.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use tartan_model::{Cidr, PublicKey};
@@ -17,14 +17,15 @@ pub struct WireGuardPeers {
     pub peers: BTreeMap<PublicKey, WireGuardPeer>,
     /// The peer that receives packets to each range, and that alone may send packets from it.
     pub allowed: BTreeMap<Cidr, PublicKey>,
+    /// The peers that keep the endpoint which the kernel has learned from their packets. The kernel does not store this.
+    pub roaming: BTreeSet<PublicKey>,
 }
 
 /// The settings of one peer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct WireGuardPeer {
     pub endpoint: Option<SocketAddr>,
-    /// The interval of keepalive packets in seconds, or 0 for none. They are sent through NAT, where the endpoint that the kernel
-    /// learns from the peer's packets is better than the published one.
+    /// The interval of keepalive packets in seconds, or 0 for none.
     pub keepalive: u16,
     /// True if another program has set a preshared key, which the peer does not have.
     pub has_preshared_key: bool,
@@ -47,8 +48,7 @@ impl WireGuardPeers {
         let mut changes = Vec::new();
         for (key, wanted) in &self.peers {
             let found = observed.peers.get(key);
-            let learned =
-                found.filter(|it| it.keepalive > 0 && wanted.keepalive > 0).and_then(|it| it.endpoint);
+            let learned = found.filter(|_| self.roaming.contains(key)).and_then(|it| it.endpoint);
             if found != Some(&WireGuardPeer { endpoint: learned.or(wanted.endpoint), ..*wanted }) {
                 changes.push(PeerChange::Set(*key, *wanted));
             }
@@ -94,6 +94,7 @@ mod tests {
         WireGuardPeers {
             peers: allowed.iter().map(|(_, owner)| (key(*owner), peer(1, 0))).collect(),
             allowed: allowed.iter().map(|(number, owner)| (range(*number), key(*owner))).collect(),
+            roaming: BTreeSet::new(),
         }
     }
 
@@ -120,13 +121,10 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_is_repaired_except_through_nat() {
-        for (keepalive, repairs) in [(0, 1), (25, 0)] {
-            let at = |host| WireGuardPeers {
-                peers: [(key(1), peer(host, keepalive))].into(),
-                ..WireGuardPeers::default()
-            };
-            assert_eq!(at(1).changes_from(&at(9)).len(), repairs);
-        }
+    fn an_endpoint_is_repaired_unless_the_peer_roams() {
+        let at =
+            |host| WireGuardPeers { peers: [(key(1), peer(host, 25))].into(), ..WireGuardPeers::default() };
+        assert_eq!(at(1).changes_from(&at(9)), [PeerChange::Set(key(1), peer(1, 25))]);
+        assert_eq!(WireGuardPeers { roaming: [key(1)].into(), ..at(1) }.changes_from(&at(9)), []);
     }
 }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use tartan_dataplane::reserved::metric;
 use tartan_dataplane::wireguard::{WireGuardPeer, WireGuardPeers};
 use tartan_dataplane::{Route, Row};
-use tartan_model::{Cidr, Cipher, IfName, InterfaceAddress, Mac, Mtu, Node, Path};
+use tartan_model::{Cidr, Cipher, IfName, InterfaceAddress, Mac, Mtu, Node, Path, PathFault};
 use tartan_objects::network::Network;
 use tartan_paths::{Carrier, Reason, SelectedPath};
 
@@ -72,10 +72,18 @@ pub fn wireguard_peers(world: &World) -> WireGuardPeers {
             has_preshared_key: false,
         };
         all.peers.insert(end.key, settings);
+        // Through NAT, the learned endpoint is better than the published one, as long as it works.
+        let answers = world.peers.path_state(peer, Path::WireGuard).fault != Some(PathFault::NoAnswer);
+        all.roaming.extend((has_nat && answers).then_some(end.key));
         let blocks = world.networks.names().flat_map(|network| world.ipam.served_blocks(network, &peer.id));
+        all.allowed.extend(blocks.map(|block| (block, end.key)));
         // A node's connection to a Service can keep the source address that the kernel chose before DNAT.
-        let addresses = peer.addresses.iter().map(InterfaceAddress::address).map(Cidr::host);
-        all.allowed.extend(blocks.chain(addresses).map(|range| (range, end.key)));
+        for address in peer.addresses.iter().map(InterfaceAddress::address).map(Cidr::host) {
+            // The record of a dead node may still have this address.
+            if answers || !all.allowed.contains_key(&address) {
+                all.allowed.insert(address, end.key);
+            }
+        }
     }
     all
 }

@@ -40,12 +40,12 @@ pub(crate) struct Options {
 pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
     let to = dist::output_directory(root, options.to.as_deref())?;
     let programs = options.programs.clone().map_or_else(|| Target::NATIVE.build_static(root), Ok)?;
-    pack(Target::NATIVE, &programs, &to).map(drop)
+    pack(Target::NATIVE, dist::VERSION, &programs, &to).map(drop)
 }
 
 /// Packs these programs, and returns the path of the image.
-pub(crate) fn pack(target: Target, programs: &Path, to: &Path) -> Result<PathBuf> {
-    let (version, architecture) = (dist::VERSION, target.name());
+pub(crate) fn pack(target: Target, version: &str, programs: &Path, to: &Path) -> Result<PathBuf> {
+    let architecture = target.name();
     let tree = tempfile::tempdir_in(to)?;
     let (files, image) = (tree.path().join("files"), tree.path().join("image"));
     for program in PROGRAMS {
@@ -150,8 +150,8 @@ mod tests {
         }
         fs::create_dir(place("one")).unwrap();
         fs::create_dir(place("two")).unwrap();
-        let image = pack(Target::NATIVE, &place("programs"), &place("one")).unwrap();
-        let again = pack(Target::NATIVE, &place("programs"), &place("two")).unwrap();
+        let image = pack(Target::NATIVE, dist::VERSION, &place("programs"), &place("one")).unwrap();
+        let again = pack(Target::NATIVE, dist::VERSION, &place("programs"), &place("two")).unwrap();
         assert_eq!(fs::read(&image).unwrap(), fs::read(again).unwrap());
         assert_eq!(fs::read_dir(place("one")).unwrap().count(), 1);
         fs::create_dir(place("image")).unwrap();

@@ -6,9 +6,10 @@ use std::path::Path;
 use anyhow::{Context, Result};
 
 use crate::target::{PROGRAMS, Target};
-use crate::{dist, machine, run};
+use crate::{dist, image, machine, run};
 
-/// Builds what the cache lacks: the programs of release 0.1.0 and of commit 24696540, and the Debian package of commit 54023dff.
+/// Builds what the cache lacks: the programs of release 0.1.0, the programs and the image of commit 24696540, and the Debian
+/// package of commit 54023dff.
 ///
 /// # Errors
 /// Fails if a commit cannot be checked out or built.
@@ -28,6 +29,10 @@ pub(crate) fn run(root: &Path) -> Result<()> {
             let built = source.join("target").join(profile);
             PROGRAMS.iter().try_for_each(|program| dist::copy(&built.join(program), &to.join(program), 0o755))
         })?;
+    }
+    let cache = machine::cache("tartan-releases")?.join("24696540");
+    if !cache.join("image.tar").exists() {
+        fs::rename(image::pack(Target::NATIVE, "0.2.0", &cache, &cache)?, cache.join("image.tar"))?;
     }
     Ok(())
 }

@@ -61,7 +61,9 @@ pub use left::left_of_pods;
 pub use outside::outside_address;
 pub use plugin::{Container, run_plugin, start_plugin};
 pub use probe::{Outcome, Probe, Probes};
-pub use release::{package_54023dff, programs_of_54023dff, programs_of_24696540, release_0_1_0};
+pub use release::{
+    image_of_24696540, package_54023dff, programs_of_54023dff, programs_of_24696540, release_0_1_0,
+};
 pub use small::Small;
 pub use starts::{KernelBefore, Start};
 pub use story::{Chance, Story};

@@ -205,6 +205,9 @@ const ROWS: &[Row] = &[
     row("older-agents-kubernetes", "the same with the Kubernetes API")
         .of("api", "older_agents_")
         .needs(|root| image(root).and_then(|()| releases::run(root))),
+    row("upgrade-kubernetes", "a cluster of commit 24696540 is upgraded, rolled back and uninstalled, with and without a password")
+        .of("installs", "releases::")
+        .needs(|root| image(root).and_then(|()| releases::run(root))),
     row("helm", "Helm installs, upgrades only named keys, fails on a held change, and rolls settings back")
         .of("installs", "helm::")
         .needs(image),

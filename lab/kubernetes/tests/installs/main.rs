@@ -16,3 +16,4 @@ mod load_balancers;
 mod migration;
 mod presets;
 mod refusals;
+mod releases;

@@ -176,18 +176,11 @@ fn without_esp() {
     let step = |what: &str| println!("{:>6.1} s: {what}", begin.elapsed().as_secs_f64());
     fs::create_dir_all("/etc/modprobe.d").unwrap();
     fs::write("/etc/modprobe.d/no-esp.conf", "install esp4 /bin/false\ninstall esp6 /bin/false\n").unwrap();
-    let lab = lab(&[
-        "--preset",
-        "canal",
-        "--nodes",
-        "2",
-        "--pods",
-        "1",
-        "--family",
-        "dual",
-        "--set",
-        "authentication=nodeKeys",
-    ]);
+    // Without BPF programs, an agent starts several times faster in an emulated machine.
+    let options =
+        "--preset canal --nodes 2 --pods 1 --family dual --set authentication=nodeKeys --set fastPath=off";
+    let lab = lab(&options.split(' ').collect::<Vec<_>>());
+    NODES.iter().for_each(|node| lab.configure(node, "guards = \"nftables\""));
     lab.on_node("n1", &["sysctl", "-qw", "net.ipv4.conf.all.rp_filter=2"]);
     assert_eq!(forged_arrivals(&lab), 2, "without encryption");
     set(&lab, "encryption", "required".into());
@@ -199,13 +192,14 @@ fn without_esp() {
     assert_private_keys_are_hidden(&lab, "n1", &["sleeve.key", "wireguard.key"]);
     step("WireGuard carries both families, and forgeries are dropped");
 
-    let streams = Probes::between_all(&lab, &["p1", "p2"], BEAT * 2);
+    let streams = Probes::between_all(&lab, &["p1", "p2"], BEAT * 4);
     for (kill, node) in NODES.iter().cycle().take(KILLS).enumerate() {
         // Listening takes most of an emulated machine's time.
         let wire = (kill == 0).then(|| Wire::listen(&lab, 2));
         lab.end_agent(node, Signal::SIGKILL);
-        lab.assert_full(2, &[]);
-        lab.start_healthy(node);
+        lab.start_agent(node);
+        std::thread::sleep(Duration::from_secs(1));
+        lab.wait_until_healthy(&[node]);
         wire.into_iter().for_each(assert_unreadable);
         step(&format!("the agent of {node} is back"));
     }

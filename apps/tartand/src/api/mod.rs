@@ -281,10 +281,7 @@ impl SocketApi {
             return self.explain_known(asked);
         };
         match self.explain_known(asked) {
-            Ok(explained) => {
-                let hints = Vec::from_iter(explained.hint.into_iter().chain([cause]));
-                Ok(Explanation { hint: Some(hints.join("; ")), ..explained })
-            }
+            Ok(explained) => Ok(with_hint(explained, Some(cause))),
             Err(error) => Err(Failure { message: format!("{}; {cause}", error.message), ..error }),
         }
     }
@@ -334,7 +331,7 @@ impl SocketApi {
             let members = self.members(peers.as_deref());
             explained = self.answer(Needs::STATUS, move |view| explain(view, members.as_ref()))?;
         }
-        Ok(Explanation { hint: explained.hint.or(hint), ..explained })
+        Ok(with_hint(explained, hint))
     }
 
     fn explain_with_probe(&self, asked: &Explain) -> Result<Explanation, Failure> {
@@ -576,6 +573,12 @@ fn applied(kind: ObjectKind, name: String, action: Action) -> Applied {
     let is_calicos = kind == ObjectKind::Policy(PolicyObjectKind::CalicoNetworkPolicy);
     let api_version = is_calicos.then(|| kind.api_version().to_owned());
     Applied { kind, api_version, name, action }
+}
+
+/// Adds a hint to those that an explanation already has.
+fn with_hint(explained: Explanation, hint: Option<String>) -> Explanation {
+    let hint = explained.hint.into_iter().chain(hint).reduce(|first, second| format!("{first}; {second}"));
+    Explanation { hint, ..explained }
 }
 
 fn invalid(message: String) -> Failure {

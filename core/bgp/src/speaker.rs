@@ -1,4 +1,4 @@
-//! The speaker: its peers, the routes that it announces, and those that it learns.
+//! The BGP speaker, which manages the sessions with all peers, announces routes and learns routes.
 
 mod announce;
 mod config;
@@ -32,26 +32,26 @@ use refresh::REFRESH_TIME;
 
 pub use config::{Export, NextHopMode, PeerConfig, SpeakerConfig};
 
-/// How long a speaker waits for the call of a peer that is to call it.
+/// How long the side with the higher address waits for the peer to connect before it connects itself.
 const CALL_TIME: Duration = Duration::from_secs(1);
 
-/// What a speaker asks for, and reports. Connections are numbered by the caller.
+/// An action that a speaker requests, or an event that it reports. The caller assigns the connection IDs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
     /// Connect to a peer.
     Connect(IpAddr),
-    /// Send this.
+    /// Send these bytes on a connection.
     Send(ConnectionId, Vec<u8>),
-    /// Close a connection when everything is sent.
+    /// Close a connection after all pending bytes are sent.
     Close(ConnectionId),
-    /// The route to a prefix changed, or what is known of it.
+    /// The route to a prefix, or the attributes of its paths, changed.
     Route(Cidr, LearnedRoute),
-    /// All peers have announced their routes since the speaker began, or do not answer: what is not known by now is
-    /// gone.
+    /// Initial convergence is complete: every peer has announced its routes or timed out. Routes left from a previous run that
+    /// have not been learned again can be removed.
     Settled,
 }
 
-/// The session with a peer was established, or has ended by itself.
+/// Reports that a session was established, or that it ended without being stopped by the caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionChange {
     /// The address of the peer.
@@ -63,32 +63,31 @@ pub struct SessionChange {
 /// The route to a prefix, made of all paths in use.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LearnedRoute {
-    /// The LOCAL_PREF that these paths have in common; the highest is the best.
+    /// The LOCAL_PREF that all paths in use share. Higher values are preferred.
     pub preference: u32,
-    /// Each peer with a next hop that it announces, in order. Empty if there is no route any more.
+    /// Sorted pairs of a peer's address and a next hop that it announces. Empty if the route was removed.
     pub next_hops: Vec<(IpAddr, IpAddr)>,
 }
 
-/// A peer as people see it.
+/// The status of a peer, for display to users.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerReport {
-    /// Its address.
     pub address: IpAddr,
-    /// The number of its AS.
+    /// The peer's AS number.
     pub asn: Asn,
-    /// How far the session is.
+    /// The state of the session.
     pub state: State,
-    /// How many prefixes it announces.
+    /// Number of prefixes that the peer announces.
     pub received: usize,
-    /// How many other routes it announces that are loops or malformed.
+    /// Number of the peer's routes that were discarded as loops or as malformed. They are not counted in `received`.
     pub discarded: usize,
-    /// How many prefixes were announced to it.
+    /// Number of prefixes announced to the peer.
     pub advertised: usize,
-    /// Since when the session is established.
+    /// The time at which the session was established.
     pub since: Option<Moment>,
-    /// Its BGP identifier, while the session is established.
+    /// The peer's BGP identifier, while the session is established.
     pub router_id: Option<Ipv4Addr>,
-    /// Why the session ended, or does not come up.
+    /// The reason why the session ended or cannot be established.
     pub last_error: Option<String>,
 }
 
@@ -101,8 +100,8 @@ pub struct Speaker {
     own: BTreeMap<Cidr, Vec<AnyCommunity>>,
     last_id: PeerId,
     is_restarted: bool,
-    /// When routes of before count as gone that no peer has announced since. None before there are peers, and after
-    /// that.
+    /// The deadline for initial convergence, after which routes left from a previous run are considered withdrawn. `None` until
+    /// peers are configured, and after convergence.
     settles_at: Option<Moment>,
     is_settled: bool,
     random: u64,
@@ -117,22 +116,23 @@ struct Peer {
     config: PeerConfig,
     session: Session,
     up: Option<(Negotiated, Moment)>,
-    /// What it was told last of each prefix.
+    /// The attributes last announced to the peer, by prefix.
     advertised: BTreeMap<Cidr, Arc<Attributes>>,
-    /// When its paths go that are of before its restart, or that it has not announced again.
+    /// The time at which the peer's stale paths are removed. Paths become stale when the peer restarts or begins a route
+    /// refresh.
     stale_until: Option<Moment>,
-    /// The families of which it has not said yet that it has announced all its routes.
+    /// The address families for which the peer's End-of-RIB is still awaited.
     awaited: BTreeSet<Family>,
-    /// It still has to get End-of-RIB, which ends the routes that it kept from before a restart.
+    /// True if End-of-RIB has yet to be sent to the peer. It makes the peer drop the routes that it kept across a restart.
     lacks_end: bool,
-    /// This side has ended the last session, because of new settings: the peer has gone on forwarding.
+    /// True if this side ended the last session to apply new settings, which means that the peer kept forwarding.
     is_renewed: bool,
     discarded: Discarded,
 }
 
 impl Speaker {
-    /// A speaker without peers. `random` spreads its attempts to connect; `is_restarted` tells that its routes stayed
-    /// in the kernel since the last one ran.
+    /// Creates a speaker without peers. `random` seeds the jitter of connection attempts. `is_restarted` means that the
+    /// previous speaker's routes are still in the kernel.
     pub fn new(config: SpeakerConfig, is_restarted: bool, random: u64) -> Speaker {
         Speaker {
             config,
@@ -158,13 +158,13 @@ impl Speaker {
         self.announce(&changed, Export::Own);
     }
 
-    /// Sets the next hops to which this node has no route. Other paths are preferred to theirs.
+    /// Sets the next hops to which this node has no route. Paths through other next hops are preferred.
     pub fn set_unreachable(&mut self, next_hops: BTreeSet<IpAddr>, now: Moment) {
         self.table.set_unreachable(next_hops);
         self.settle(now);
     }
 
-    /// Takes in what happened to a peer's connections. Returns whether there is such a peer.
+    /// Handles an event on one of a peer's connections. Returns false if the peer is unknown.
     pub fn handle(&mut self, address: IpAddr, input: SessionInput<'_>, now: Moment) -> bool {
         let Some(mut peer) = self.peers.remove(&address) else { return false };
         peer.session.handle(input, now);
@@ -174,7 +174,7 @@ impl Speaker {
         true
     }
 
-    /// Does what is due by time.
+    /// Runs the timers that have expired.
     pub fn tick(&mut self, now: Moment) {
         let is_due = |peer: &Peer| peer.deadline().is_some_and(|at| at <= now);
         let due = self.peers.iter().filter(|(_, peer)| is_due(peer)).map(|(address, _)| *address);
@@ -191,12 +191,12 @@ impl Speaker {
         self.settle(now);
     }
 
-    /// When [`Speaker::tick`] is due.
+    /// Returns the time at which [`Speaker::tick`] must next be called.
     pub fn deadline(&self) -> Option<Moment> {
         self.peers.values().filter_map(Peer::deadline).chain(self.settles_at).min()
     }
 
-    /// Ends all sessions. With `keeps_routes` peers that agreed to it keep the routes, as after a restart.
+    /// Ends all sessions. With `keeps_routes`, peers that negotiated graceful restart keep this speaker's routes.
     pub fn stop(&mut self, keeps_routes: bool, now: Moment) {
         for (address, mut peer) in std::mem::take(&mut self.peers) {
             peer.session.stop((!keeps_routes).then_some(Cease::Shutdown));
@@ -204,7 +204,7 @@ impl Speaker {
         }
     }
 
-    /// Returns what the speaker asks for and reports, in order.
+    /// Returns the pending requests and events in order, and clears them.
     pub fn take_outputs(&mut self) -> Vec<Output> {
         std::mem::take(&mut self.outputs)
     }
@@ -214,19 +214,19 @@ impl Speaker {
         std::mem::take(&mut self.session_changes)
     }
 
-    /// Returns the peer, prefix and reason of routes that were discarded since the last call: of each session, only the first
-    /// route with each reason.
+    /// Returns the peer, prefix and reason of routes discarded since the last call. Each session reports only the first route
+    /// for each reason.
     pub fn take_discards(&mut self) -> Vec<(IpAddr, Cidr, Rejection)> {
         std::mem::take(&mut self.discards)
     }
 
-    /// Returns the routes that were discarded as loops or as malformed, within a range or all of them.
+    /// Returns the routes that were discarded as loops or as malformed, optionally limited to an address range.
     pub fn discarded(&self, range: Option<Cidr>) -> impl Iterator<Item = PathReport> {
         let established = self.peers.iter().filter(|(_, peer)| peer.up.is_some());
         established.flat_map(move |(address, peer)| peer.discarded.report(*address, range))
     }
 
-    /// The peers, by address.
+    /// Returns the status of all peers, ordered by address.
     pub fn peers(&self) -> impl Iterator<Item = PeerReport> {
         self.peers.iter().map(|(address, peer)| PeerReport {
             address: *address,
@@ -241,7 +241,7 @@ impl Speaker {
         })
     }
 
-    /// All learned paths.
+    /// Returns the table of all learned paths.
     pub fn table(&self) -> &Table {
         &self.table
     }
@@ -258,8 +258,8 @@ impl Speaker {
         Session::new(self.session_config(config), is_restarted, self.random, begin)
     }
 
-    /// How long this side waits before it calls a peer. Both may begin at one moment: the one with the higher address waits
-    /// to be called.
+    /// Returns how long to wait before connecting to a peer. Both sides may start at the same moment, so the side with the
+    /// higher address waits for the other to connect.
     fn wait_for_call(&self, peer: IpAddr) -> Duration {
         let is_second = |own: &IpAddr| own.is_ipv4() == peer.is_ipv4() && *own > peer;
         if self.config.addresses.iter().any(is_second) { CALL_TIME } else { Duration::ZERO }
@@ -298,7 +298,8 @@ impl Speaker {
         }
     }
 
-    /// Forgets the session with a peer. The peer's routes go at once, or stay for so long.
+    /// Clears the state of a session that has ended. The peer's routes are kept as stale for `keeps_routes`, or removed at once
+    /// if it is `None`.
     fn end_session(&mut self, peer: &mut Peer, keeps_routes: Option<Duration>, now: Moment) {
         peer.up = None;
         peer.advertised.clear();
@@ -311,14 +312,14 @@ impl Speaker {
         }
     }
 
-    /// A session is established: the peer gets all routes, and says which of its own it kept.
+    /// Handles a newly established session: removes stale routes that the peer did not preserve, and sends it all routes.
     fn begin(&mut self, address: IpAddr, peer: &mut Peer, negotiated: Negotiated, now: Moment) {
         let is_internal = negotiated.decoding.is_internal;
         let Negotiated { router_id, role, .. } = negotiated;
         let facts = PeerFacts { is_internal, asn: peer.config.asn, role, router_id, address };
         self.table.set_peer(peer.id, facts);
         self.table.set_import(peer.id, &peer.config.import);
-        // It is back, and may need a while to announce all its routes.
+        // The peer has reconnected, but may need some time to announce all its routes.
         peer.stale_until = peer.stale_until.map(|_| now + REFRESH_TIME);
         let is_renewed = std::mem::take(&mut peer.is_renewed);
         for family in Family::ALL {
@@ -326,8 +327,8 @@ impl Speaker {
                 self.table.sweep(peer.id, family);
             }
         }
-        // A restarted speaker may not know all routes yet. Without End-of-RIB the peer keeps the old ones (RFC 4724, section
-        // 4.1).
+        // A restarted speaker may not know all routes yet. Delaying End-of-RIB makes the peer keep the old ones (RFC 4724,
+        // section 4.1).
         peer.lacks_end = peer.config.advertise == Export::All && self.is_restarted && !self.is_settled;
         // If the peer has restarted, too, it may be waiting for this speaker's End-of-RIB.
         let has_restarted = negotiated.restart.as_ref().is_some_and(|restart| restart.is_restarted);
@@ -341,8 +342,8 @@ impl Speaker {
         }
     }
 
-    /// Passes on what a session sends because of something that it has reported. What it reports of that is known
-    /// already.
+    /// Forwards a session's `Send` and `Close` outputs after the speaker has acted on the session. Other outputs are dropped,
+    /// because the speaker already knows about those events.
     fn pass_on(&mut self, peer: &mut Peer) {
         for output in peer.session.take_outputs() {
             match output {
@@ -353,8 +354,8 @@ impl Speaker {
         }
     }
 
-    /// Asks to send this at once with what goes before it. If a peer ends the session because of a message and has not read the
-    /// next one, its kernel may drop the reason.
+    /// Queues bytes for sending, merged with a directly preceding send on the same connection. If a peer ends the session
+    /// because of one message and leaves the next one unread, its kernel may drop the NOTIFICATION with the reason.
     fn send(&mut self, id: ConnectionId, bytes: Vec<u8>) {
         match self.outputs.last_mut() {
             Some(Output::Send(last, before)) if *last == id => before.extend(bytes),
@@ -381,7 +382,7 @@ impl Speaker {
             }
             let unusable = self.why_unusable(&attributes, &peer.config);
             for route in routes {
-                // Routes of a family that was not agreed on are ignored (RFC 4760, section 8).
+                // Routes of an address family that was not negotiated are ignored (RFC 4760, section 8).
                 match unusable.or((!families.contains(&route.prefix.family())).then_some(Rejection::Family)) {
                     Some(reason) => self.discard(peer, route, attributes.clone(), reason),
                     None => {
@@ -398,7 +399,7 @@ impl Speaker {
         self.enforce_limit(peer, now);
     }
 
-    /// Ends the session with a peer that announces more than it may, and removes its routes.
+    /// Ends the session with a peer that exceeds its prefix limit, and removes the peer's routes.
     fn enforce_limit(&mut self, peer: &mut Peer, now: Moment) {
         if self.table.exceeds(peer.id, peer.config.max_prefixes) {
             peer.session.penalize(peer.config.max_prefixes, now);
@@ -413,7 +414,7 @@ impl Speaker {
         }
     }
 
-    /// Returns why a route cannot be used by any policy, as when it has been here before.
+    /// Returns the reason why a route is unusable regardless of filters: it is a loop, or its next hop is invalid.
     fn why_unusable(&self, attributes: &Attributes, peer: &PeerConfig) -> Option<Rejection> {
         let SpeakerConfig { asn, router_id, cluster_id, addresses, .. } = &self.config;
         let next_hop = next_hop_of(attributes);
@@ -435,10 +436,10 @@ impl Speaker {
         }
     }
 
-    /// Reports and announces what changed in the table.
+    /// Reports and announces the prefixes that changed in the table, and detects the end of initial convergence.
     fn settle(&mut self, now: Moment) {
         let touched = self.table.take_touched();
-        // The prefixes of one message often have the same paths, so the choice is made once for all of them.
+        // The prefixes of one message often have the same paths, so the result of best path selection is reused.
         let (mut compared, mut route): (&[Path], _) = (&[], LearnedRoute::default());
         for prefix in &touched {
             let paths = self.table.paths(prefix);
@@ -467,7 +468,7 @@ impl Peer {
     }
 }
 
-/// The route to a prefix.
+/// Returns the route to a prefix, built from all its equally good paths.
 fn learned(table: &Table, prefix: &Cidr) -> LearnedRoute {
     let Some(BestPaths { best, equal }) = table.best(prefix) else { return LearnedRoute::default() };
     let next_hop = |path: &Path| Some((table.facts(path.peer)?.address, next_hop_of(&path.attributes)));
@@ -478,7 +479,7 @@ fn learned(table: &Table, prefix: &Cidr) -> LearnedRoute {
     LearnedRoute { preference: best.attributes.preference(), next_hops }
 }
 
-/// A link-local next hop is used only where there is no other.
+/// Returns a route's next hop. The link-local next hop is used only if there is no global one.
 pub(crate) fn next_hop_of(attributes: &Attributes) -> IpAddr {
     let Attributes { next_hop, next_hop_on_link, .. } = attributes;
     next_hop_on_link.filter(|_| next_hop.is_unspecified()).map_or(*next_hop, IpAddr::V6)

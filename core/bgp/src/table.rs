@@ -1,4 +1,4 @@
-//! The paths that peers announce, by prefix, and the choice between them (RFC 4271, section 9.1).
+//! The table of paths that peers announce, by prefix, and best path selection (RFC 4271, section 9.1).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -16,15 +16,15 @@ use crate::path::{Path, PeerFacts, PeerId};
 use crate::path_list::PathList;
 use crate::prefix::Nlri;
 
-/// How many paths to each prefix a peer may announce, as an average over as many prefixes as it may announce.
+/// Limits a peer's total number of paths to this multiple of its prefix limit.
 const PATHS: usize = 16;
 
 /// The paths to a prefix that are used.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BestPaths<'a> {
-    /// The best one: only it is announced to others.
+    /// The best path, which is the only one announced to other peers.
     pub best: &'a Path,
-    /// All that are as good, but for the last differences that only break ties; the best one among them.
+    /// All paths that differ from the best path only in the final tie-breakers, including the best path itself.
     pub equal: Vec<&'a Path>,
 }
 
@@ -42,9 +42,9 @@ pub struct Table {
 #[derive(Debug, Clone)]
 struct Peer {
     facts: PeerFacts,
-    /// Counts the prefixes that it announces. Rejected ones count too: a filter must not hide that a peer leaks a table.
+    /// Number of prefixes that the peer announces. Rejected ones count too, so that a filter cannot hide a route leak.
     prefixes: usize,
-    /// Counts its paths to them.
+    /// Number of paths that the peer announces.
     paths: usize,
     import: Vec<Filter>,
 }
@@ -73,7 +73,7 @@ impl Peer {
 }
 
 impl Table {
-    /// Takes a peer in, or its new facts. Its paths stay.
+    /// Adds a peer, or updates its properties. Its paths are kept.
     pub fn set_peer(&mut self, peer: PeerId, facts: PeerFacts) {
         let new = Peer { facts, prefixes: 0, paths: 0, import: Vec::new() };
         self.peers.entry(peer).or_insert(new).facts = facts;
@@ -97,24 +97,24 @@ impl Table {
         self.peers.remove(&peer);
     }
 
-    /// Returns what is known of a peer.
+    /// Returns a peer's properties.
     pub fn facts(&self, peer: PeerId) -> Option<PeerFacts> {
         self.peers.get(&peer).map(|from| from.facts)
     }
 
-    /// How many prefixes a peer announces.
+    /// Returns the number of prefixes that a peer announces.
     pub fn count(&self, peer: PeerId) -> usize {
         self.peers.get(&peer).map_or(0, |from| from.prefixes)
     }
 
-    /// Whether a peer announces more prefixes than it may, or far more paths to them than anybody needs.
+    /// Returns true if a peer announces more than `max_prefixes` prefixes, or more than `PATHS` times that many paths.
     pub fn exceeds(&self, peer: PeerId, max_prefixes: usize) -> bool {
         let max_paths = max_prefixes.saturating_mul(PATHS);
         let from = self.peers.get(&peer);
         from.is_some_and(|from| from.prefixes > max_prefixes || from.paths > max_paths)
     }
 
-    /// Takes a path in the place of the peer's previous one with the same identifier.
+    /// Adds a path, replacing the peer's previous path with the same prefix and path identifier.
     pub fn announce(&mut self, peer: PeerId, route: Nlri, attributes: Arc<Attributes>) {
         let Some(from) = self.peers.get_mut(&peer) else { return };
         let Nlri { prefix, path_id: id } = route;
@@ -138,7 +138,7 @@ impl Table {
         self.remove(peer, &route.prefix, |path| path.id == route.path_id);
     }
 
-    /// Marks a peer's paths as of before its restart; those that were marked already go.
+    /// Marks a restarting peer's paths as stale. Paths that were already stale are removed.
     pub fn mark_stale(&mut self, peer: PeerId) {
         self.remove_all(peer, |_, path| path.is_stale);
         Family::ALL.into_iter().for_each(|family| self.expect_again(peer, family));
@@ -157,7 +157,7 @@ impl Table {
         self.remove_all(peer, |prefix, path| path.is_stale && prefix.family() == family);
     }
 
-    /// Marks a peer's prefixes as changed, as others get them in another way now.
+    /// Marks a peer's prefixes as changed, because the rules for announcing them to other peers have changed.
     pub fn touch(&mut self, peer: PeerId) {
         let announced = self.paths.iter().filter(|(_, paths)| paths.iter().any(|path| path.peer == peer));
         self.touched.extend(announced.map(|(prefix, _)| *prefix));
@@ -173,29 +173,29 @@ impl Table {
         self.unreachable = next_hops;
     }
 
-    /// Returns the prefixes whose paths changed since this was last asked.
+    /// Returns the prefixes whose paths changed since the last call.
     pub fn take_touched(&mut self) -> BTreeSet<Cidr> {
         mem::take(&mut self.touched).into_iter().collect()
     }
 
-    /// All prefixes, in order.
+    /// Returns all prefixes in sorted order.
     pub fn prefixes(&self) -> impl Iterator<Item = &Cidr> {
         let mut prefixes: Vec<&Cidr> = self.paths.keys().collect();
         prefixes.sort_unstable();
         prefixes.into_iter()
     }
 
-    /// All paths to a prefix.
+    /// Returns all paths to a prefix.
     pub fn paths(&self, prefix: &Cidr) -> &[Path] {
         self.paths.get(prefix).map_or(&[], |paths| paths)
     }
 
-    /// Chooses between the paths to a prefix.
+    /// Selects the best paths to a prefix.
     pub fn best(&self, prefix: &Cidr) -> Option<BestPaths<'_>> {
         self.choose(prefix, |_, _| {})
     }
 
-    /// Returns all paths to a prefix, first those in use. Each of the others has the step that decided against it.
+    /// Returns all paths to a prefix, starting with those in use. Each unused path comes with the reason why it was rejected.
     pub fn judge(&self, prefix: &Cidr) -> Vec<(&Path, Option<Rejection>)> {
         let mut rejected = Vec::new();
         let best = self.choose(prefix, |path, rejection| rejected.push((path, Some(rejection))));
@@ -221,7 +221,8 @@ impl Table {
         let paths = self.paths(prefix);
         let mut all: Vec<Candidate<'a>> = Vec::with_capacity(paths.len());
         all.extend(paths.iter().filter_map(candidate));
-        // RFC 4271, section 9.1.2.1. A path without an alternative stays, because a route reflector may still pass it on.
+        // Reject paths with an unreachable next hop (RFC 4271, section 9.1.2.1), but only if there is an alternative, because a
+        // route reflector may still pass them on.
         let is_usable = |(path, _): &Candidate<'a>| !self.unreachable.contains(&path.attributes.next_hop);
         if !self.unreachable.is_empty() && all.iter().any(is_usable) {
             all.extract_if(.., |it| !is_usable(it))
@@ -277,7 +278,7 @@ mod tests {
 
     const PREFIX: &str = "10.1.0.0/24";
 
-    /// A table with one path from each of these peers: whether it is internal, and its attributes.
+    /// Returns a table with one peer for each element, which gives whether the peer is internal and the attributes of its path.
     fn table(paths: Vec<(bool, Attributes)>) -> Table {
         let mut table = Table::default();
         for (number, (is_internal, attributes)) in (1_u16..).zip(paths) {
@@ -316,7 +317,8 @@ mod tests {
         assert_eq!(chosen(vec![(false, by(&[1])), (false, by(&[2]))]), (1, vec![1, 2]));
     }
 
-    /// RFC 4271, section 9.1.2.2: a wants b out by its MED, c has another AS.
+    /// RFC 4271, section 9.1.2.2: the first path eliminates the second by its lower MED. The third comes from another AS, so
+    /// its MED is not compared.
     #[test]
     fn the_choice_does_not_depend_on_the_order_of_arrival() {
         let with = |med, path: &[u32]| Attributes { med: Some(med), ..by(path) };
@@ -331,7 +333,7 @@ mod tests {
         }
     }
 
-    /// Each path loses against one of the others by a single step.
+    /// In each case, exactly one selection step decides between the two paths.
     #[test]
     fn a_path_that_is_not_used_names_the_step_that_decided() {
         let rejections = |paths| -> Vec<(u16, Option<Rejection>)> {
@@ -352,11 +354,11 @@ mod tests {
         let distant = Attributes { med: Some(20), ..by(&[1]) };
         assert_eq!(loser(vec![(false, distant.clone()), (true, by(&[1]))]), Rejection::Med(20, 0));
         assert_eq!(loser(vec![(true, by(&[1])), (false, by(&[2]))]), Rejection::Internal);
-        // The last differences only break ties: both are in use. A MED of another AS says nothing.
+        // Paths that differ only in tie-breakers are both used. MEDs from different ASes are not compared.
         assert_eq!(rejections(vec![(false, distant), (false, by(&[2]))]), [(1, None), (2, None)]);
     }
 
-    /// Whether they came from one peer or from several, and in whatever order.
+    /// Paths compete regardless of their order of arrival, and of whether they come from the same peer.
     #[test]
     fn all_paths_of_a_peer_take_part_in_the_choice() {
         let (peer, other) = (PeerId(1), PeerId(2));
@@ -371,7 +373,7 @@ mod tests {
             ((best.best.peer, best.best.id), all)
         };
         assert_eq!(used(&table), ((peer, 7), vec![(peer, 7), (peer, 9), (other, 0)]));
-        assert_eq!(table.count(peer), 1, "they have one prefix");
+        assert_eq!(table.count(peer), 1, "all paths lead to the same prefix");
         table.withdraw(peer, route(7));
         assert_eq!(used(&table), ((peer, 9), vec![(peer, 9), (other, 0)]));
         table.withdraw(peer, route(9));

@@ -1,6 +1,6 @@
-//! UPDATE: routes announced and withdrawn (RFC 4271, section 4.3; RFC 4760). What is malformed is treated as RFC 7606
-//! says: a wrong attribute costs the routes of its message, and only a message whose routes cannot be told ends the
-//! session.
+//! UPDATE messages, which announce and withdraw routes (RFC 4271, section 4.3; RFC 4760). Errors are handled as in RFC 7606: a
+//! malformed attribute causes the message's routes to be treated as withdrawn, and the session ends only if the routes cannot
+//! be parsed.
 
 mod encode;
 
@@ -23,48 +23,49 @@ use crate::wire::Reader;
 pub use encode::encode_updates;
 pub(crate) use encode::end_of_rib;
 
-/// What of the session decides how its messages are read.
+/// The session parameters that determine how UPDATE messages are decoded and encoded.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Decoding {
-    /// The peer is of the same AS.
+    /// True if the peer is in the same AS.
     pub is_internal: bool,
-    /// Both sides send AS numbers in four bytes.
+    /// True if both sides use four-byte AS numbers.
     pub four_byte_as: bool,
-    /// Both sides take IPv4 routes by a next hop of IPv6.
+    /// True if both sides accept IPv4 routes with an IPv6 next hop.
     pub ipv4_by_ipv6: bool,
-    /// The peer identifies its paths to IPv4 prefixes (RFC 7911). This side announces one path, without an identifier.
+    /// True if the peer sends path identifiers with IPv4 prefixes (RFC 7911). This side always announces one path, without an
+    /// identifier.
     pub ipv4_path_ids: bool,
-    /// It does so for IPv6 prefixes.
+    /// True if the peer sends path identifiers with IPv6 prefixes.
     pub ipv6_path_ids: bool,
 }
 
 /// Routes that a peer announces and withdraws.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Update {
-    /// Routes that are gone. They come first: one that is announced as well is announced.
+    /// Withdrawn routes. They are applied first, so a route that is in both lists ends up announced.
     pub withdrawn: Vec<Nlri>,
-    /// Routes with the attributes that they have in common.
+    /// Announced routes, grouped by their attributes.
     pub announced: Vec<(Arc<Attributes>, Vec<Nlri>)>,
-    /// It has announced all its routes of a family since the session began (RFC 4724).
+    /// Set if this is an End-of-RIB marker: the peer has announced all its initial routes of this family (RFC 4724).
     pub end_of_rib: Option<Family>,
-    /// Routes were taken for withdrawn because an attribute is malformed: its code.
+    /// The type code of a malformed attribute that caused the announced routes to be treated as withdrawn.
     pub malformed: Option<u8>,
-    /// The routes that are among `withdrawn` because of that.
+    /// The routes that were added to `withdrawn` because of the malformed attribute.
     pub spoiled: Vec<Nlri>,
 }
 
-/// What is done about a wrong attribute, the strongest last.
+/// The ways to handle a malformed attribute, from least to most severe.
 #[derive(Debug, PartialEq, Eq)]
 enum Fault {
-    /// It is ignored.
+    /// Ignore the attribute.
     Discard,
-    /// The routes of the message count as withdrawn.
+    /// Treat the message's routes as withdrawn.
     Withdraw,
-    /// The session ends.
+    /// End the session with this error subcode.
     Reset(u8),
 }
 
-/// Attributes as they come in.
+/// The attributes parsed so far from one message.
 #[derive(Default)]
 struct Found {
     seen: BTreeSet<u8>,
@@ -99,7 +100,7 @@ impl Decoding {
         }
     }
 
-    /// Reads routes up to the end.
+    /// Reads routes until the end of the input.
     fn routes(&self, family: Family, from: Reader<'_>) -> Option<Vec<Nlri>> {
         prefix::read_all(family, from, self.has_path_ids(family))
     }
@@ -109,7 +110,7 @@ impl Update {
     /// Reads a message's body.
     ///
     /// # Errors
-    /// With what to answer, when its routes cannot be told.
+    /// Returns the NOTIFICATION to send if the error requires ending the session, for example if the routes cannot be parsed.
     pub fn decode(body: &[u8], how: &Decoding) -> Result<Update, Notification> {
         let reset = |subcode| Notification::new(Notification::UPDATE, subcode);
         let mut reader = Reader(body);
@@ -134,7 +135,7 @@ impl Update {
             malformed = found.missing(how, !routes.is_empty());
         }
         if malformed.is_some() {
-            // Routes that it was about may be lost (RFC 7606, section 5.2).
+            // No routes were found, so the error may have hidden them (RFC 7606, section 5.2).
             if !has_routes {
                 return Err(reset(1));
             }
@@ -160,15 +161,15 @@ impl Update {
 }
 
 impl Found {
-    /// Reads all attributes. Returns the first one that costs the message its routes.
+    /// Reads all attributes. Returns the type code of the first one that causes the routes to be treated as withdrawn.
     ///
     /// # Errors
-    /// With the subcode, when the session has to end.
+    /// Returns the error subcode if the session must end.
     fn read_all(&mut self, mut reader: Reader<'_>, how: &Decoding) -> Result<Option<u8>, u8> {
         let mut malformed = None;
         while !reader.is_empty() {
-            // An attribute that runs past the end hides those behind it. The routes can be read all the same, unless they are
-            // in it (sections 4 and 3 j).
+            // An attribute that is longer than the remaining bytes hides all later attributes. The routes are still readable,
+            // unless that attribute contains them (RFC 7606, sections 4 and 3 j).
             let head = (|| Some((reader.u8()?, reader.u8()?)))();
             let Some((flags, code)) = head else { return Ok(malformed.or(Some(0))) };
             let has_routes = matches!(code, code::MP_REACH | code::MP_UNREACH);
@@ -218,7 +219,8 @@ impl Found {
                 _ => Fault::Withdraw,
             });
         }
-        // These three say nothing between ASes, whatever a peer writes (sections 7.5, 7.9 and 7.10).
+        // These three attributes are meaningless between ASes, so ignore them from external peers (RFC 7606, sections 7.5, 7.9
+        // and 7.10).
         let is_of_inside = matches!(code, code::LOCAL_PREF | code::ORIGINATOR_ID | code::CLUSTER_LIST);
         if is_of_inside && !how.is_internal {
             return Err(Fault::Discard);
@@ -249,7 +251,8 @@ impl Found {
             code::LARGE_COMMUNITIES => {
                 self.large_communities = numbers(value)?.into_iter().map(LargeCommunity).collect();
             }
-            // Routers that know them would have to refuse what is passed on to them (sections 7.14 and 7.15).
+            // These are only passed on, but check their length, because routers that parse them would reject the route (RFC
+            // 7606, sections 7.14 and 7.15).
             code::EXTENDED_COMMUNITIES | code::IPV6_COMMUNITIES => {
                 let size = if code == code::IPV6_COMMUNITIES { 20 } else { 8 };
                 if value.is_empty() || !value.0.len().is_multiple_of(size) {
@@ -262,7 +265,7 @@ impl Found {
                 self.clusters = numbers::<1>(value)?.into_iter().map(|[one]| Ipv4Addr::from(one)).collect();
             }
             code::ONLY_TO_CUSTOMER => self.only_to_customer = Some(number(&value)?),
-            // From a peer that sends four bytes anyway it must be ignored (RFC 6793, section 4.1).
+            // AS4_PATH must be ignored if the peer uses four-byte AS numbers (RFC 6793, section 4.1).
             code::AS4_PATH if !how.four_byte_as => {
                 self.long_path = Some(read_path(value, true).ok_or(Fault::Discard)?);
             }
@@ -278,7 +281,7 @@ impl Found {
         Ok(())
     }
 
-    /// One that is not known here travels on, if it may (RFC 4271, section 5).
+    /// Keeps an unknown attribute for passing on if it is optional and transitive (RFC 4271, section 5).
     fn keep_unknown(&mut self, flags: u8, code: u8, value: Reader<'_>) -> Result<(), Fault> {
         if flags & OPTIONAL == 0 {
             return Err(Fault::Reset(2));
@@ -289,7 +292,7 @@ impl Found {
         Ok(())
     }
 
-    /// The first attribute that routes must have and these lack.
+    /// Returns the type code of the first mandatory attribute that is missing.
     fn missing(&self, how: &Decoding, has_next_hop: bool) -> Option<u8> {
         [
             (code::ORIGIN, self.origin.is_none()),
@@ -324,7 +327,7 @@ impl Found {
     }
 }
 
-/// Reads numbers of four bytes in groups, of which there must be one at least.
+/// Reads one or more groups of `N` four-byte numbers.
 fn numbers<const N: usize>(value: Reader<'_>) -> Result<Vec<[u32; N]>, Fault> {
     let (bytes, cut) = value.0.as_chunks::<4>();
     let numbers: Vec<u32> = bytes.iter().copied().map(u32::from_be_bytes).collect();
@@ -335,7 +338,7 @@ fn numbers<const N: usize>(value: Reader<'_>) -> Result<Vec<[u32; N]>, Fault> {
     Ok(groups.to_vec())
 }
 
-/// Reads MP_REACH_NLRI (RFC 4760, section 3). Routes of other kinds are none of ours.
+/// Reads MP_REACH_NLRI (RFC 4760, section 3). Returns `None` for anything but IPv4 and IPv6 unicast.
 fn reach(value: &mut Reader<'_>, how: &Decoding) -> Result<Option<Reached>, Fault> {
     let head = (|| Some((value.u16()?, value.u8()?, value.part()?, value.u8()?)))();
     let (afi, safi, next_hop, _) = head.ok_or(Fault::Reset(9))?;
@@ -374,7 +377,7 @@ mod tests {
         texts.iter().map(|text| text.parse().unwrap()).collect()
     }
 
-    /// Routes of a peer that announces one path to each prefix.
+    /// Returns one route for each prefix, as from a peer without path identifiers.
     fn routes(prefixes: &[Cidr]) -> Vec<Nlri> {
         prefixes.iter().map(|prefix| Nlri { prefix: *prefix, path_id: 0 }).collect()
     }
@@ -433,12 +436,12 @@ mod tests {
         assert_eq!(announced, routes(&prefixes));
     }
 
-    /// RFC 7911, section 3: in each field that has routes.
+    /// RFC 7911, section 3: path identifiers appear in every field that contains routes.
     #[test]
     fn paths_have_identifiers_if_the_peer_sends_them() {
         let how = Decoding { ipv4_path_ids: true, ..EXTERNAL };
         let route = |prefix: &str, path_id| Nlri { prefix: prefix.parse().unwrap(), path_id };
-        // The other family has none.
+        // IPv6 routes have no path identifiers in this session.
         let ipv6 = [&[0x80_u8, 14, 23, 0, 2, 1, 16, 0xfd][..], &[0; 15], &[0, 8, 0xfd]].concat();
         let attributes = [WHOLE.as_slice(), &ipv6].concat();
         let paths = [0, 0, 0, 1, 8, 10, 0, 0, 0, 2, 8, 10];
@@ -453,7 +456,7 @@ mod tests {
         assert_eq!(withdrawn, [route("10.0.0.0/8", 2), route("11.0.0.0/8", 3)]);
     }
 
-    /// RFC 6793: a peer that knows two bytes only passes the long path on.
+    /// RFC 6793: for a peer that supports only two-byte AS numbers, the full path is carried in AS4_PATH.
     #[test]
     fn as_numbers_of_four_bytes_cross_an_old_peer() {
         let old = Decoding { four_byte_as: false, ..INTERNAL };
@@ -473,7 +476,7 @@ mod tests {
         [&[0, 0], two_bytes(attributes.len()).as_slice(), attributes, &[8, 10]].concat()
     }
 
-    /// ORIGIN, AS_PATH, NEXT_HOP.
+    /// A valid set of attributes: ORIGIN, AS_PATH and NEXT_HOP.
     const WHOLE: [u8; 20] = [0x40, 1, 1, 0, 0x40, 2, 6, 2, 1, 0, 0, 0xfd, 0xe9, 0x40, 3, 4, 10, 0, 0, 1];
 
     #[test]
@@ -486,12 +489,13 @@ mod tests {
             bytes[at] = to;
             Update::decode(&body(&bytes), &EXTERNAL)
         };
-        // Origin, flags of the origin, kind and count of a segment, and a length that leads past the end.
+        // Corrupt, in turn: the ORIGIN value, the ORIGIN flags, a segment's type, a segment's length, and an attribute's
+        // length.
         for (at, to, code) in [(3, 3, 1), (0, 0xc0, 1), (7, 9, 2), (8, 0, 2), (15, 5, 0)] {
             let update = changed(at, to).unwrap();
             assert_eq!((update.withdrawn, update.malformed), (ten.clone(), Some(code)), "{at}");
         }
-        // Communities of other kinds are passed on, if they are whole.
+        // Extended communities are passed on if their length is valid.
         let other = |code: u8, length: u8| {
             let value = vec![1_u8; length.into()];
             let attributes = [WHOLE.as_slice(), &[0xc0, code, length], value.as_slice()].concat();
@@ -499,9 +503,9 @@ mod tests {
         };
         let codes = [(16, 8), (16, 9), (25, 20), (25, 8)].map(|(code, length)| other(code, length));
         assert_eq!(codes, [None, Some(16), None, Some(25)]);
-        // Without a next hop there is none for these routes.
+        // NEXT_HOP is mandatory for these routes.
         assert_eq!(Update::decode(&body(&WHOLE[..13]), &EXTERNAL).unwrap().malformed, Some(3));
-        // An internal peer has to say how much it prefers them.
+        // LOCAL_PREF is mandatory for an internal peer.
         assert_eq!(Update::decode(&body(&WHOLE), &INTERNAL).unwrap().malformed, Some(5));
     }
 

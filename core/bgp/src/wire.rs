@@ -1,6 +1,6 @@
-//! Reading integers and parts from bytes that somebody else sent.
+//! Bounds-checked reading of integers and length-prefixed fields from untrusted bytes.
 
-/// The rest of a message's bytes. Every read is bounded: None if there are too few.
+/// The unread bytes of a message. Every read returns `None` if too few bytes remain.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
 
@@ -29,13 +29,13 @@ impl<'a> Reader<'a> {
         self.array().map(u32::from_be_bytes)
     }
 
-    /// A part behind its length in one byte.
+    /// Reads a field that is prefixed with a one-byte length.
     pub(crate) fn part(&mut self) -> Option<Reader<'a>> {
         let length = self.u8()?;
         self.take(length.into()).map(Reader)
     }
 
-    /// A part behind its length in two bytes.
+    /// Reads a field that is prefixed with a two-byte length.
     pub(crate) fn long_part(&mut self) -> Option<Reader<'a>> {
         let length = self.u16()?;
         self.take(length.into()).map(Reader)
@@ -46,12 +46,12 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// A length that the caller has bounded, as it is written.
+/// Encodes a length in one byte. The caller must ensure that it fits.
 pub(crate) fn byte(length: usize) -> u8 {
     u8::try_from(length).unwrap_or(u8::MAX)
 }
 
-/// A length that the caller has bounded, as it is written.
+/// Encodes a length in two bytes, big-endian. The caller must ensure that it fits.
 pub(crate) fn two_bytes(length: usize) -> [u8; 2] {
     u16::try_from(length).unwrap_or(u16::MAX).to_be_bytes()
 }

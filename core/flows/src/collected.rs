@@ -1,4 +1,4 @@
-//! Turns collected records into sums, so that commands can use them beside the nodes' own.
+//! Aggregates collected flow records into sums, so that commands can combine them with the sums that nodes report.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
@@ -22,7 +22,7 @@ type Key = ([usize; 2], usize, (u8, u16), Crossing, Option<Outcome>, [bool; 4]);
 pub struct Collected {
     /// Records that ended before this time are ignored.
     since_ms: u64,
-    /// The nodes count the connections since this time themselves.
+    /// Connections that started at or after this time are not counted, because the nodes' own sums include them.
     counted_since_ms: u64,
     /// The IDs of the connections that were written while they were open. Each is written again when it ends.
     open: HashSet<String>,
@@ -69,7 +69,8 @@ impl Collected {
         let decision = index(&mut self.decisions, (is_denied, rule(&row.decision)));
         let crosses = client.node.is_some() && server.node.is_some() && client.node != server.node;
         let crossing = if crosses { Crossing::Outgoing } else { Crossing::Local };
-        // Earlier releases wrote no outcome. Unknown bytes belong to a connection that outlived an agent.
+        // Records from earlier releases have no outcome. Their byte counts are unknown if the connection outlived an agent, and
+        // it then counts as answered.
         let is_answered = row.outcome.map_or(row.bytes_received != Some(0), |it| !it.is_failure());
         let (is_translated, is_incidental) = (row.destination.service.is_some(), row.incidental);
         let flags = [is_answered, is_translated, is_incidental, client.address.is_ipv4()];
@@ -106,8 +107,8 @@ impl Collected {
         Ok(())
     }
 
-    /// Returns the sums as an answer of no node. Its coverage begins with the oldest record, and its nodes are those with a
-    /// record since `recent_ms`.
+    /// Returns the sums as a report that belongs to no node. Its coverage starts at the oldest record, and it lists the nodes
+    /// that have a record since `recent_ms`.
     pub fn report(self, recent_ms: u64) -> FlowReport {
         let sums: Vec<Sum> = self.sums.into_values().collect();
         let sums_since = sums.iter().map(|sum| sum.totals.first).min().unwrap_or(u64::MAX);

@@ -1,4 +1,4 @@
-//! Remembers who the ends of connections were and what policies decided, for the time at which each connection began.
+//! Caches each connection's description (its client, server and policy decision) as of the time the connection started.
 //!
 //! Connections between the same addresses and to the same port share a description until pods or policies change. The memory
 //! therefore does not grow with the number of connections.
@@ -18,12 +18,12 @@ const MAX_VERSIONS: usize = 16_384;
 /// The kernel sets a connection's start slightly before it sends the event.
 const EVENT_DELAY_US: u64 = 10_000;
 
-/// One end of a connection, in the forms that answers need.
+/// One end of a connection, described at each level of detail that reports need.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct End {
     pub(crate) pod: Shared<Party>,
     pub(crate) workload: Shared<Party>,
-    /// Stands for a previous owner of the address.
+    /// A placeholder for the unknown pod that had the address before.
     pub(crate) previous: Shared<Party>,
     pub(crate) since: Since,
 }
@@ -41,12 +41,12 @@ pub(crate) enum Since {
 pub struct Described {
     pub(crate) ends: [End; 2],
     pub(crate) decision: Shared<Decision>,
-    /// Stands for a connection that passed, and that `decision` does not explain.
+    /// The decision to report for a connection that was allowed, if `decision` does not explain why.
     pub(crate) unexplained: Shared<Decision>,
     pub(crate) path: Option<Path>,
 }
 
-/// A description, and the period in which connections began with it.
+/// A description, and the period in which the connections that it describes started.
 #[derive(Debug, Clone)]
 struct Version {
     first_us: u64,
@@ -78,7 +78,8 @@ impl Descriptions {
         self.epoch += 1;
     }
 
-    /// Extends the current description of a key to a connection that began before `now_us`. Returns false if it has none.
+    /// Extends a key's current description to cover connections that started up to `now_us`. Returns false if the key has no
+    /// current description.
     pub(crate) fn extend(&mut self, key: &ConnectionKey, now_us: u64) -> bool {
         let latest = self.versions.get_mut(key).and_then(|versions| versions.last_mut());
         latest.filter(|latest| latest.epoch == self.epoch).map(|latest| latest.last_us = now_us).is_some()

@@ -32,7 +32,7 @@ pub struct Edge {
     pub matched: BTreeSet<DirectedRule>,
     /// Addresses of the end that is not a pod.
     pub addresses: BTreeSet<IpAddr>,
-    /// True if that end may have had further addresses.
+    /// True if `addresses` may be incomplete because it reached its size limit.
     pub has_more_addresses: bool,
     /// True if a server has replied.
     pub is_answered: bool,
@@ -51,11 +51,11 @@ pub struct Edge {
 pub struct Failures {
     pub refused: u64,
     pub unanswered: u64,
-    /// The start time and the outcome of the latest one.
+    /// The start time and outcome of the latest failed connection.
     pub latest: Option<(u64, Outcome)>,
-    /// The start time of the latest connection that did work.
+    /// The start time of the latest successful connection.
     pub last_success: Option<u64>,
-    /// A known fault that explains the latest one.
+    /// A known fault that explains the latest failure.
     pub cause: Option<String>,
 }
 
@@ -134,7 +134,7 @@ fn identity(party: &Party) -> Identity<'_> {
     )
 }
 
-/// The numbers of an edge's connections, as the nodes of one [`Crossing`] have counted them.
+/// The counters of an edge's connections for one kind of [`Crossing`].
 #[derive(Debug, Clone, Copy, Default)]
 struct Counts {
     totals: Totals,
@@ -147,14 +147,15 @@ struct Counts {
 struct Accumulator {
     edge: Edge,
     by_crossing: BTreeMap<Crossing, Counts>,
-    /// The last and first time of the sum that gave the edge its rule.
+    /// The last and first timestamps of the sum from which the edge's `rule` was taken.
     newest: (u64, u64),
 }
 
 impl Accumulator {
     fn add(&mut self, sum: &Sum, decision: &Decision, now_ms: u64) {
         let Accumulator { edge, by_crossing, newest } = self;
-        // Open connections last until each node's own time of answer, so the later start decides between them.
+        // An open connection's last time is just the time of its node's report. Treat these times as equal, so that the later
+        // start decides.
         let times = (if sum.totals.last >= now_ms { u64::MAX } else { sum.totals.last }, sum.totals.first);
         if times >= *newest {
             *newest = times;
@@ -187,7 +188,8 @@ impl Accumulator {
         }
     }
 
-    /// Both nodes count a connection between them, unless one has not answered or has a shorter history.
+    /// Returns the finished edge. A connection between two nodes is normally counted by both, but one may be missing or have a
+    /// shorter history, so the larger count is used.
     fn finish(self) -> Edge {
         let Accumulator { mut edge, by_crossing, .. } = self;
         let [local, outgoing, incoming] = [Crossing::Local, Crossing::Outgoing, Crossing::Incoming]
@@ -205,7 +207,7 @@ impl Accumulator {
     }
 }
 
-/// Returns the edges in the nodes' answers, ordered by their ends and ports.
+/// Merges the sums in the nodes' reports into edges, ordered by their ends and ports.
 pub fn merge_sums<'a>(reports: impl IntoIterator<Item = &'a FlowReport>) -> Vec<Edge> {
     let mut labels: BTreeMap<Identity<'a>, BTreeMap<String, String>> = BTreeMap::new();
     let mut edges: BTreeMap<EdgeKey<'a>, Accumulator> = BTreeMap::new();

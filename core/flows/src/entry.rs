@@ -19,7 +19,7 @@ const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 /// How long conntrack keeps an idle entry that is not TCP (`nf_conntrack_udp_timeout_stream`, 120 s by default), with a margin.
 const MAX_IDLE_MS: u64 = 180_000;
 
-/// Returns what policies evaluate of a connection.
+/// Returns the fields of a connection that policies evaluate.
 pub fn key_of(connection: &TrackedConnection) -> ConnectionKey {
     let TrackedConnection { protocol, original: [client, _], translated: [_, server], .. } = *connection;
     ConnectionKey { protocol, client: client.ip(), server }
@@ -29,7 +29,7 @@ pub fn key_of(connection: &TrackedConnection) -> ConnectionKey {
 pub(crate) struct Entry {
     pub(crate) connection: TrackedConnection,
     pub(crate) described: Arc<Described>,
-    /// Set if it comes from the log of denied packets: the policy epoch of the last one.
+    /// The policy epoch of the last denied packet, if the entry comes from the log of denied packets.
     pub(crate) denied_in: Option<Epoch>,
     /// The time at which an open connection was read from conntrack.
     pub(crate) read_ms: u64,
@@ -61,14 +61,15 @@ impl Entry {
         self.connection.end_us.map(|end| end / 1000)
     }
 
-    /// Returns true if the end got its address after the connection began, or may have.
+    /// Returns true if the pod at this end got its address after the connection started, or may have done so.
     fn is_successor(&self, end: &End) -> bool {
         let began_before = |time| !self.is_denial() && self.start_ms().is_some_and(|start| start < time);
         let idle_ms =
             if ProtocolNumber(self.connection.protocol) == ProtocolNumber::TCP { 0 } else { MAX_IDLE_MS };
         match end.since {
             Since::Exactly(time) => began_before(time),
-            // A connection that was still in use after that time is the pod's own.
+            // The pod already existed when the log started. A connection that was still in use after that time belongs to the
+            // pod.
             Since::Before(time) => began_before(time) && self.last_ms() <= time + idle_ms,
         }
     }
@@ -85,7 +86,8 @@ impl Entry {
         ends.map(|end| if self.is_successor(end) { &end.previous } else { &end.workload })
     }
 
-    /// Conntrack has only connections that this node let pass. The server's node may still deny an unanswered one.
+    /// Returns the policy decision to report. Conntrack holds only connections that this node allowed, so a denial is plausible
+    /// only for an unanswered outgoing connection, which the server's node may have denied.
     pub(crate) fn decision(&self, node: &str) -> &Shared<Decision> {
         let Described { ends, decision, unexplained, .. } = &*self.described;
         let may_be_denied =
@@ -102,7 +104,7 @@ impl Entry {
         }
     }
 
-    /// Returns `None` while the outcome is not known, and for denied connections.
+    /// Returns the connection's outcome, or `None` if it is not yet known or the connection was denied.
     pub(crate) fn outcome(&self, node: &str) -> Option<Outcome> {
         let TrackedConnection { protocol, is_answered, is_assured, bytes, end_us, .. } = self.connection;
         let is_tcp = ProtocolNumber(protocol) == ProtocolNumber::TCP;

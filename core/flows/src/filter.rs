@@ -1,4 +1,5 @@
-//! The filters of `tartan flows` and of the page. Agents apply them to records, and the command line to merged flows and edges.
+//! The filters of `tartan flows` and of the web page. Agents apply them to records, and the CLI applies them to merged flows
+//! and edges.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,13 +12,13 @@ use crate::{Edge, Flow};
 
 pub const DNS_PORT: u16 = 53;
 
-/// What filters see of a connection or of an edge.
+/// The properties of a connection or an edge that filters can match.
 pub(crate) struct Traffic<'a> {
     pub(crate) parties: [&'a Party; 2],
     pub(crate) labels: [&'a BTreeMap<String, String>; 2],
     pub(crate) addresses: &'a [IpAddr],
     pub(crate) protocol: u8,
-    /// The port that the client connected to, and the server's own.
+    /// The port that the client connected to, and the server's port after NAT.
     pub(crate) ports: [u16; 2],
     pub(crate) is_denied: bool,
     pub(crate) has_failed: bool,
@@ -41,7 +42,7 @@ impl Traffic<'_> {
             && !query.excluded.iter().any(|condition| self.meets(condition))
     }
 
-    /// Returns true if the query omits such traffic as long as it works.
+    /// Returns true if the query hides this kind of traffic unless it is denied or fails.
     fn is_routine(&self, query: &FlowQuery) -> bool {
         let [client, _] = self.parties;
         query.without_dns && self.has_port(DNS_PORT)
@@ -95,7 +96,7 @@ impl Traffic<'_> {
     }
 }
 
-/// Returns true if `wanted` is `own`, alone or with the party's namespace.
+/// Returns true if `wanted` equals the name `own`, either alone or as `NAMESPACE/NAME` with the party's namespace.
 fn is_called(party: &Party, own: &Option<String>, wanted: &str) -> bool {
     match wanted.split_once('/') {
         Some((namespace, name)) => {
@@ -106,7 +107,8 @@ fn is_called(party: &Party, own: &Option<String>, wanted: &str) -> bool {
 }
 
 impl Flow<'_> {
-    /// Applies the conditions that older agents ignore, or that depend on what the other node saw.
+    /// Returns true if the flow meets those conditions of the query that older agents ignore, or that depend on records from
+    /// both nodes.
     pub fn matches(&self, query: &FlowQuery) -> bool {
         let parties = [self.source.party, self.destination.party];
         let traffic = Traffic {
@@ -125,7 +127,7 @@ impl Flow<'_> {
             && !query.excluded.iter().any(|condition| traffic.meets(condition))
     }
 
-    /// Returns true if an edge counts this connection.
+    /// Returns true if this connection is one of those that the edge summarizes.
     pub fn belongs_to(&self, edge: &Edge) -> bool {
         let is_same = |end: &Party, party: &Party| {
             (end.kind, &end.namespace, &end.workload, &end.name)
@@ -140,7 +142,8 @@ impl Flow<'_> {
 }
 
 impl Edge {
-    /// Returns true if the query's conditions select the edge. It has no pod names, and only the addresses of its latest pods.
+    /// Returns true if the query's conditions select the edge. An edge has no pod names, and only the pod addresses of its
+    /// latest connection.
     pub fn matches(&self, query: &FlowQuery) -> bool {
         let parties = [&self.source, &self.destination];
         let latest = [self.latest.client, self.latest.server.ip()];
@@ -161,7 +164,7 @@ impl Edge {
 /// Parses an address or a CIDR.
 ///
 /// # Errors
-/// Fails with advice.
+/// Returns a message that describes the expected format if the text is invalid.
 pub fn parse_range(text: &str) -> Result<Cidr, String> {
     let range = text.parse().map(Cidr::host).or_else(|_| text.parse::<Cidr>());
     range.map_err(|_| "expected an address or a range, such as 10.244.1.7 or 10.244.0.0/24".into())
@@ -170,7 +173,7 @@ pub fn parse_range(text: &str) -> Result<Cidr, String> {
 /// Parses a selector such as `app=web,tier!=cache,canary,!legacy`.
 ///
 /// # Errors
-/// Fails with advice.
+/// Returns a message that describes the expected format if the text is invalid.
 pub fn parse_selector(text: &str) -> Result<Condition, String> {
     let requirement = |part: &str| {
         let part = part.trim();
@@ -188,7 +191,7 @@ pub fn parse_selector(text: &str) -> Result<Condition, String> {
         .ok_or_else(|| "expected KEY=VALUE, KEY!=VALUE, KEY or !KEY, separated by commas".into())
 }
 
-/// Parses a word as an address range, a label selector or a protocol. Any other word becomes `otherwise`.
+/// Parses a search word as an address range, a label selector or a protocol. Any other word is passed to `otherwise`.
 pub fn parse_word(word: &str, otherwise: fn(String) -> Condition) -> Condition {
     let protocol =
         ["tcp", "udp", "sctp", "icmp"].contains(&word).then(|| word.parse::<ProtocolNumber>().ok());
@@ -199,7 +202,7 @@ pub fn parse_word(word: &str, otherwise: fn(String) -> Condition) -> Condition {
         .unwrap_or_else(|| otherwise(word.into()))
 }
 
-/// Adds the words of a search to a query. A word that starts with `-` or `!` excludes.
+/// Adds the words of a search to a query. A word that starts with `-` or `!` excludes matching traffic.
 pub fn add_search(query: &mut FlowQuery, search: &str) {
     for word in search.split_whitespace() {
         match word.strip_prefix(['-', '!']) {

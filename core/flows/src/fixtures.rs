@@ -61,7 +61,7 @@ pub(crate) fn everything() -> FlowQuery {
     FlowQuery { limit: MAX_RECORDS, with_sums: true, ..FlowQuery::default() }
 }
 
-/// Returns the answer of a node that has seen these connections end.
+/// Returns the report of a node on which these connections have ended.
 pub(crate) fn report(node: &str, connections: &[(TrackedConnection, Description)]) -> FlowReport {
     let mut store = FlowStore::new(node.into(), 0);
     for (connection, description) in connections {

@@ -1,4 +1,4 @@
-//! Decides when to print a connection that appears in repeated answers.
+//! Decides when to print a connection while following the flow log, where it appears in several consecutive reports.
 
 use std::collections::HashMap;
 
@@ -12,18 +12,18 @@ const SETTLE_TIME_MS: u64 = 2000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Progress {
-    /// Seen once. By the next round, the other node has seen it too, and a short connection has ended.
+    /// Seen once, and not printed yet. By the next poll, the other node has seen it too, and a short connection has ended.
     Seen,
     PrintedOpen,
     PrintedEnded,
 }
 
-/// What has been printed of each connection, and the time of the last answer that had it.
+/// How far each connection has been printed, and the time of the last report that contained it.
 #[derive(Debug, Default)]
 pub struct Printed(HashMap<Sighting, (Progress, u64)>);
 
 impl Printed {
-    /// Records a connection of the first answer. Unless `is_wanted`, it is printed only if it changes.
+    /// Records a connection from the first report. If `is_wanted` is false, it is printed only when its state changes.
     pub fn add_earlier(&mut self, flow: &Flow<'_>, is_wanted: bool, now_ms: u64) {
         self.set(flow, if is_wanted { Progress::Seen } else { progress_of(flow) }, now_ms);
     }
@@ -51,7 +51,7 @@ impl Printed {
         before.is_some_and(|before| after > before)
     }
 
-    /// Forgets the connections that were last seen before a time.
+    /// Forgets the connections that were last seen before `time_ms`.
     pub fn forget_before(&mut self, time_ms: u64) {
         self.0.retain(|_, (_, seen_ms)| *seen_ms >= time_ms);
     }

@@ -39,7 +39,7 @@ impl<T> Hash for Shared<T> {
     }
 }
 
-/// A set of shared values. Those that nothing else refers to are dropped whenever it has doubled in size.
+/// A set of shared values. Whenever the set has doubled in size, it drops the values that nothing else refers to.
 #[derive(Debug)]
 pub(crate) struct Interner<T> {
     values: HashSet<Arc<T>>,

@@ -1,10 +1,11 @@
 //! The flow log, without I/O.
 //!
-//! On a node, conntrack holds the connections that are open or were just closed. The [`FlowStore`] remembers who their ends
-//! were when they began, and keeps those that conntrack has forgotten. A [`Snapshot`] of it answers a query.
+//! On a node, conntrack holds the connections that are open or were just closed. The [`FlowStore`] records the client and
+//! server of each connection at its start, and keeps the connections that conntrack has removed. A [`Snapshot`] of the store
+//! answers a query.
 //!
-//! In the command line, [`merge_records`] and [`merge_sums`] combine the answers of several nodes, and [`suggest`] turns the
-//! result into NetworkPolicies. docs/decisions/0036-flow-log-reads-conntrack.md explains the design.
+//! In the CLI, [`merge_records`] and [`merge_sums`] combine the reports of several nodes, and [`suggest`] turns the result into
+//! NetworkPolicies. docs/decisions/0036-flow-log-reads-conntrack.md explains the design.
 
 mod collected;
 mod descriptions;

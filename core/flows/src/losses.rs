@@ -2,38 +2,39 @@
 
 use std::collections::VecDeque;
 
-/// The kernel logs 100 denied packets a second. With fewer than this many in each second, it has logged all of them.
+/// The kernel logs at most 100 denied packets a second. If fewer than this many arrive in every second, none were dropped.
 const NEAR_RATE_LIMIT: u64 = 50;
-/// Maximum number of remembered changes. A period that starts before the oldest one includes all losses.
+/// Maximum number of stored changes of the totals. A period that starts before the oldest change includes all losses.
 const MAX_CHANGES: usize = 1024;
 
 /// Numbers of lost events.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Lost {
-    /// Conntrack's events, and packets that the flow cache could not count.
+    /// Lost conntrack events, plus packets that the flow cache could not count.
     pub events: u64,
     /// Denied packets that the kernel did not log.
     pub denials: u64,
 }
 
-/// The losses of a flow log. The kernel only has counters, so a loss is dated to the first query that finds it.
+/// Tracks the events that a flow log has lost. The kernel only has counters, so a loss gets the time of the first query that
+/// detects it.
 #[derive(Debug, Default)]
 pub struct Losses {
     total: Lost,
-    /// Earlier totals, each with the time at which it was found.
+    /// The history of the totals, each with the time at which it was detected.
     changes: VecDeque<(u64, Lost)>,
     /// The kernel's count of denied packets at the last query.
     counted_denials: u64,
-    /// That count, plus the packets that were logged since.
+    /// The kernel's count at the last query, plus the packets logged since then.
     known_denials: u64,
-    /// A second, and the number of packets that were logged in it.
+    /// The current second, and the number of packets logged in that second.
     rate: (u64, u64),
     /// True if the rate limit may have applied since the last query.
     was_limited: bool,
 }
 
 impl Losses {
-    /// Starts with the kernel's count of denied packets.
+    /// Creates a tracker that starts from the kernel's current count of denied packets.
     pub fn new(counted_denials: u64) -> Losses {
         Losses { counted_denials, known_denials: counted_denials, ..Losses::default() }
     }
@@ -48,7 +49,7 @@ impl Losses {
 
     /// Records the kernel's counters.
     pub fn update(&mut self, lost_events: u64, counted_denials: u64, now_ms: u64) {
-        // The counter restarts when its table is written again.
+        // The counter restarts from zero when its nftables table is rewritten.
         if counted_denials < self.counted_denials {
             self.known_denials = counted_denials;
         }
@@ -67,7 +68,7 @@ impl Losses {
         }
     }
 
-    /// Returns the losses that may have occurred since a time.
+    /// Returns the losses that may have occurred since `time_ms`.
     pub fn since(&self, time_ms: u64) -> Lost {
         let known = self.changes.iter().rfind(|(found_ms, _)| *found_ms < time_ms);
         let before = known.map(|(_, total)| *total).unwrap_or_default();

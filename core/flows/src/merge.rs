@@ -7,11 +7,11 @@ use tartan_api::explain::Verdict;
 use tartan_api::flows::{Decision, FlowReport, Outcome, Party, PartyKind, Record, Tuple};
 use tartan_model::Path;
 
-/// Records with the same addresses are of one connection if their periods are at most this far apart. This allows for nodes
-/// whose clocks differ.
+/// Records with the same addresses belong to the same connection if their periods are at most this far apart. This allows for
+/// clock skew between nodes.
 pub const MAX_CLOCK_DIFFERENCE_MS: u64 = 10_000;
 
-/// Identifies one node's record of a connection, in this and in later answers.
+/// Identifies one node's record of a connection across successive reports.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Sighting {
     node: String,
@@ -36,13 +36,13 @@ pub(crate) fn digest(text: &str) -> u64 {
 /// One end of a [`Flow`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FlowEnd<'a> {
-    /// Its own address and port, whatever NAT shows to the other end.
+    /// The real address and port of this end, regardless of NAT.
     pub address: SocketAddr,
-    /// Who it is.
+    /// The pod, node or external host at this end.
     pub party: &'a Party,
 }
 
-/// A connection, with what all nodes know about it.
+/// A connection, merged from the records of all nodes that saw it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Flow<'a> {
     /// The IP protocol number.
@@ -53,28 +53,28 @@ pub struct Flow<'a> {
     pub destination: FlowEnd<'a>,
     /// The address that the client connected to. It differs from the server's for a Service or a published port.
     pub target: SocketAddr,
-    /// What policies decided.
+    /// The policy decision.
     pub decision: &'a Decision,
     /// The path between the nodes.
     pub path: Option<Path>,
-    /// In milliseconds since 1970.
+    /// The start time in milliseconds since 1970.
     pub start: Option<u64>,
-    /// `None` while the connection is open.
+    /// The end time, or `None` while the connection is open.
     pub end: Option<u64>,
     /// The IP bytes from the client and from the server.
     pub bytes: Option<[u64; 2]>,
-    /// True if a policy blocked the connection for a while. Those packets are a flow of their own.
+    /// True if a policy blocked the connection temporarily. The blocked packets form a separate flow.
     pub was_interrupted: bool,
-    /// `None` while it is not known, and for a denied connection.
+    /// Whether the connection worked. `None` if that is not yet known, or if the connection was denied.
     pub outcome: Option<Outcome>,
     /// True for a probe of `tartan explain`, and if conntrack has probably swapped the ends.
     pub is_incidental: bool,
-    /// The records that it was made of, starting with that of the first node on its way.
+    /// The records that were merged into this flow, starting with the first node on the connection's path.
     pub sightings: Vec<Sighting>,
 }
 
 impl Flow<'_> {
-    /// Returns an ID that is the same in all answers that include the first node on the connection's way.
+    /// Returns an ID that is stable across queries, as long as they include the first node on the connection's path.
     pub fn id(&self) -> String {
         format!("{:016x}", self.sightings.first().map_or(0, Sighting::digest))
     }
@@ -92,12 +92,12 @@ struct Seen<'a> {
     is_incidental: bool,
 }
 
-/// Returns the connections in the nodes' answers, the oldest first.
+/// Merges the records in the nodes' reports into connections, oldest first.
 pub fn merge_records<'a>(reports: impl IntoIterator<Item = &'a FlowReport>) -> Vec<Flow<'a>> {
     let of_report =
         |report: &'a FlowReport| (0..report.records.len()).filter_map(|index| Seen::new(report, index));
     let mut all: Vec<Seen<'a>> = reports.into_iter().flat_map(of_report).collect();
-    // The first node on a connection's way knows the client's own address, and the Service.
+    // Sort the first node on a connection's path first, because it knows the client's real address and the Service.
     all.sort_by_key(|seen| (seen.record.is_denial, !seen.is_local(0), seen.is_local(1), seen.record.start));
     let mut by_tuple: HashMap<Tuple, Vec<(usize, &Seen<'a>)>> = HashMap::new();
     for (index, seen) in all.iter().enumerate() {
@@ -184,7 +184,8 @@ impl<'a> Seen<'a> {
         (self.node == other.node || is_apart) && self.parties.iter().zip(&other.parties).any(differs)
     }
 
-    /// Returns false if the flow has this node's record already, or if the node let it pass after this denial.
+    /// Returns false if the flow already has this kind of record from this node, or if this is a denial after which the node
+    /// allowed the connection.
     fn is_new_to(&self, flow: &Flow<'_>) -> bool {
         let Record { is_denial, end, .. } = *self.record;
         let mut of_node = flow.sightings.iter().filter(|known| known.node == self.node);
@@ -216,7 +217,8 @@ impl<'a> Seen<'a> {
         }
     }
 
-    /// Adds what a later node on the way knows. A pod's own node knows best who had the address.
+    /// Merges this record, from a later node on the path, into the flow. A pod's own node is trusted most about which pod had
+    /// an address.
     fn add_to(&self, flow: &mut Flow<'a>) {
         let own = self.flow();
         if self.is_local(1) && !self.record.is_denial {

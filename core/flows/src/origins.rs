@@ -1,4 +1,4 @@
-//! Remembers the origin of unusual connections, because conntrack's last event about a connection does not show it.
+//! Remembers which connections are probes or were picked up mid-stream, because conntrack's final event does not show that.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -7,7 +7,7 @@ use tartan_dataplane::{ConnectionOrigin, TrackedConnection};
 
 /// Maximum number of remembered connections. When it is reached, the older half is dropped.
 const MAX_ORIGINS: usize = 4096;
-/// A connection with the same addresses is the remembered one if it began at most this long before or after.
+/// A connection with the same addresses matches a remembered one if their start times differ by at most this much.
 const MAX_START_DIFFERENCE_US: u64 = 5_000_000;
 
 /// The origin and the approximate start time of connections, by their protocol and their addresses before NAT.

@@ -1,7 +1,7 @@
-//! Prepares observed traffic for evaluation with today's policies, or with proposed ones.
+//! Prepares observed traffic for evaluation against the current policies, or against proposed ones.
 //!
-//! Policies apply to addresses, and those of an edge may belong to other pods by now. So each workload is represented by one of its
-//! current pods. If it has none, an assumed pod gets the labels that the log has recorded.
+//! Policies apply to addresses, and an edge's addresses may belong to other pods by now. Each workload is therefore represented
+//! by one of its current pods. If it has none, a stand-in pod is created with the labels from the flow log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -21,7 +21,7 @@ type WorkloadKey = (Option<String>, Option<String>);
 /// The pods that exist now.
 #[derive(Debug, Clone, Default)]
 pub struct Pods {
-    /// Each pod's interface, with all its labels.
+    /// The pod interfaces of each workload, with all labels and addresses.
     by_workload: BTreeMap<WorkloadKey, Vec<(Party, Vec<IpAddr>)>>,
     used: BTreeSet<IpAddr>,
     pools: Vec<Cidr>,
@@ -62,17 +62,18 @@ fn key(party: &Party) -> WorkloadKey {
     (party.namespace.clone(), party.workload.clone())
 }
 
-/// The connections that stand for some edges.
+/// Sample connections that represent a list of edges in policy evaluation.
 #[derive(Debug, Clone, Default)]
 pub struct Preview {
     pub stand_ins: Vec<StandIn>,
     pub connections: Vec<ConnectionKey>,
-    /// For each connection, the index of its edge. An edge has one for each external address, and none if a pod is unknown.
+    /// For each connection, the index of its edge. An edge has one connection for each external address, and none if one of its
+    /// pods is unknown.
     owners: Vec<usize>,
     edges: usize,
     /// The DNS names of each edge's server.
     names: Vec<Vec<DomainName>>,
-    /// The position in `stand_ins` of the assumed pods of each workload.
+    /// The indexes in `stand_ins` of each workload's stand-in pods.
     assumed: BTreeMap<WorkloadKey, Vec<usize>>,
     assumed_addresses: BTreeSet<IpAddr>,
 }
@@ -99,8 +100,8 @@ impl Preview {
         preview
     }
 
-    /// Adds connections for the pods whose labels differ within a workload, such as two versions. A sum does not show which of
-    /// them had the traffic.
+    /// Adds connections for the pods of a workload that have different labels, such as two versions. A sum does not show which
+    /// of these pods had the traffic.
     pub fn add_replicas(&mut self, pods: &Pods, edges: &[&Edge]) {
         for (key, owner) in self.connections.clone().into_iter().zip(self.owners.clone()) {
             let Some(edge) = edges.get(owner) else { continue };
@@ -132,7 +133,7 @@ impl Preview {
         self.owners.iter().map(|owner| self.names.get(*owner).cloned().unwrap_or_default()).collect()
     }
 
-    /// Drops the connections of assumed pods, which older agents cannot evaluate.
+    /// Drops the connections of stand-in pods, which older agents cannot evaluate.
     pub fn remove_stand_ins(&mut self) {
         let all = self.connections.iter().copied().zip(self.owners.iter().copied());
         (self.connections, self.owners) = all.filter(|(key, _)| !self.is_assumed(key)).unzip();
@@ -167,8 +168,8 @@ impl Preview {
         changed.map(|((owner, _), after)| (*owner, after)).collect()
     }
 
-    /// Returns the number of edges that could not be evaluated. That includes an assumed pod which today's policies deny, because
-    /// the real one may have had a service account or further labels.
+    /// Returns the number of edges that could not be evaluated. This includes edges whose stand-in pod is denied by the current
+    /// policies, because the real pod may have had a service account or more labels.
     pub fn unchecked(&self, today: &[Decision]) -> usize {
         let all = self.owners.iter().zip(&self.connections).zip(today);
         let checked =
@@ -183,7 +184,8 @@ impl Preview {
     fn locate(&mut self, pods: &Pods, edge: &Edge, seen: [IpAddr; 2]) -> Option<[IpAddr; 2]> {
         // The end that is not a pod decides the address family.
         let is_ipv4 = if edge.source.kind == PartyKind::Pod { seen[1] } else { seen[0] }.is_ipv4();
-        // A node and its own pods are exempt from policies, so a pod must be on the same side as the observed one was.
+        // Traffic between a node and its own pods is exempt from policies, so the chosen pod must be on that node exactly if
+        // the observed pod was.
         let node = [&edge.source, &edge.destination].into_iter().find(|party| party.kind == PartyKind::Node);
         let place = node.and_then(|party| party.node.as_deref()).map(|node| (node, !edge.crosses_nodes));
         let client =
@@ -219,7 +221,8 @@ impl Preview {
         Some(address)
     }
 
-    /// Prefers the observed address, because rules may name its range. Otherwise searches from the end of a pool.
+    /// Returns an unused address for a stand-in pod. Prefers the observed address, because rules may match its range. Otherwise
+    /// searches from the end of a pool.
     fn free_address(&self, pods: &Pods, wanted: &Wanted<'_>) -> Option<IpAddr> {
         let mut pools: Vec<&Cidr> =
             pods.pools.iter().filter(|it| it.first().is_ipv4() == wanted.is_ipv4).collect();
@@ -237,7 +240,7 @@ impl Preview {
 struct Wanted<'a> {
     seen: IpAddr,
     is_ipv4: bool,
-    /// A node, and whether the pod must be on it or on another one.
+    /// A node name, and whether the pod must be on that node (true) or on another one (false).
     place: Option<(&'a str, bool)>,
     /// The client's address. A pod always reaches itself, so it cannot represent both ends.
     other_than: Option<IpAddr>,

@@ -20,7 +20,7 @@ pub fn time(millis: u64) -> String {
         .to_string()
 }
 
-/// A [`Verdict`] as the rows write it.
+/// A [`Verdict`] in its JSON form.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RowVerdict {
@@ -38,10 +38,10 @@ impl RowVerdict {
     }
 }
 
-/// A connection.
+/// One connection in the JSON output.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FlowRow {
-    /// The same in each row of one connection.
+    /// The connection's ID, which is the same in all its rows.
     #[serde(default)]
     pub id: String,
     pub start: Option<String>,
@@ -51,7 +51,7 @@ pub struct FlowRow {
     pub destination: DestinationRow,
     #[serde(flatten)]
     pub decision: DecisionRow,
-    /// False if a policy may have decided, although `policy` is null.
+    /// False if the deciding policy is unknown, so that a null `policy` does not mean that no policy applied.
     pub policy_known: bool,
     pub bytes_sent: Option<u64>,
     pub bytes_received: Option<u64>,
@@ -86,7 +86,7 @@ pub struct EndRow {
 pub struct DestinationRow {
     #[serde(flatten)]
     pub end: EndRow,
-    /// `NAMESPACE/NAME`, or the address and port that the client connected to if no known Service has them.
+    /// The Service that the client connected to, as `NAMESPACE/NAME`, or as an address and port if no known Service matches.
     pub service: Option<String>,
 }
 
@@ -94,7 +94,7 @@ pub struct DestinationRow {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DecisionRow {
     pub verdict: RowVerdict,
-    /// `[NAMESPACE/]NAME`.
+    /// The deciding policy, as `[NAMESPACE/]NAME`.
     pub policy: Option<String>,
     pub policy_kind: Option<String>,
     pub direction: Option<Side>,
@@ -122,7 +122,8 @@ impl DecisionRow {
 }
 
 impl FlowRow {
-    /// `service_name` names the address that the client connected to, if that is not the server's own.
+    /// Converts a flow to a row. `service_name` is called with the address that the client connected to, if that differs from
+    /// the server's.
     pub fn new(
         flow: &Flow<'_>,
         staged: Option<Verdict>,

@@ -1,4 +1,4 @@
-//! Builds a node's answer from a copy of its log and from conntrack's entries.
+//! Builds a node's report from a copy of its flow log and from conntrack's entries.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ pub(crate) struct Part {
     pub(crate) evicted_until: u64,
 }
 
-/// Everything that the answer to one query is made of.
+/// A copy of all data that is needed to answer one query.
 #[derive(Debug)]
 pub struct Snapshot {
     pub(crate) node: String,
@@ -28,7 +28,8 @@ pub struct Snapshot {
     pub(crate) sums_since_ms: u64,
     pub(crate) interruptions: Vec<[u64; 2]>,
     pub(crate) now_ms: u64,
-    /// Conntrack's entries, each with the result of the search for its description.
+    /// Conntrack's entries, each with its description: `None` if none was found, or `Some(None)` if the log ignores the
+    /// connection.
     pub(crate) tracked: Vec<(TrackedConnection, Option<Option<Arc<Described>>>)>,
     /// Current descriptions for the connections whose start was missed.
     pub(crate) late: HashMap<ConnectionKey, Option<Arc<Described>>>,
@@ -43,12 +44,13 @@ impl Snapshot {
         missed.map(|(connection, _)| key_of(connection)).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Adds the description of such a connection. `None` makes the answer ignore it.
+    /// Adds the description of a connection that [`Snapshot::undescribed`] returned. With `None`, the report ignores the
+    /// connection.
     pub fn add_description(&mut self, key: ConnectionKey, described: Option<Arc<Described>>) {
         self.late.insert(key, described);
     }
 
-    /// Returns the answer, without the fields that only the agent knows.
+    /// Returns the report, without the fields that only the agent can fill in.
     pub fn report(self) -> FlowReport {
         let Snapshot {
             node,

@@ -1,4 +1,4 @@
-//! What a node keeps of its connections. Every part has a fixed limit.
+//! A node's store of recent connections. Every part of it has a fixed size limit.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -20,9 +20,10 @@ use crate::sums::Sums;
 const MAX_FINISHED: usize = 32_768;
 /// Maximum number of records of denied connections. Allowed traffic cannot displace them.
 const MAX_DENIED: usize = 8_192;
-/// Denied packets belong to one connection unless they are further apart. TCP retransmits at least this often (TCP_RTO_MAX).
+/// Denied packets with the same addresses belong to one connection if they are at most this far apart. TCP retransmits at least
+/// this often (TCP_RTO_MAX).
 const MAX_DENIAL_GAP_US: u64 = 125_000_000;
-/// Conntrack keeps a closed connection this long, so a shorter absence of the agent leaves no gap in the sums.
+/// Conntrack keeps a closed connection this long, so a shorter agent downtime leaves no gap in the sums.
 const MIN_INTERRUPTION_MS: u64 = 120_000;
 /// The number of interruptions that are remembered, and their maximum age.
 const MAX_INTERRUPTIONS: usize = 4;
@@ -36,7 +37,7 @@ struct History {
     sums: Sums,
     /// The number of records that have moved into the sums.
     evicted: usize,
-    /// The latest end of such a record.
+    /// The latest end time of any record that has moved into the sums.
     evicted_until: u64,
 }
 
@@ -45,7 +46,7 @@ impl History {
         History { entries: VecDeque::new(), capacity, sums: Sums::default(), evicted: 0, evicted_until: 0 }
     }
 
-    /// Adds a record. Returns the one that made room for it.
+    /// Adds a record. If the history is full, moves the oldest record into the sums and returns it.
     fn push(&mut self, entry: Entry, node: &str) -> Option<Arc<Entry>> {
         let is_full = self.entries.len() >= self.capacity;
         let oldest = self.entries.pop_front_if(|_| is_full);
@@ -80,7 +81,7 @@ pub struct FlowStore {
     origins: Origins,
     finished: History,
     denied: History,
-    /// The position of each denied connection's latest record, counted from the first one ever.
+    /// The position of each denied connection's latest record. Positions include the records that were already evicted.
     denied_index: HashMap<(u8, [SocketAddr; 2]), usize>,
 }
 
@@ -123,7 +124,7 @@ impl FlowStore {
         }
     }
 
-    /// Records that a connection which begins now was not opened by an application. `ends` are its addresses before NAT.
+    /// Records that a new connection was not opened by an application. `ends` are its addresses before NAT.
     pub fn set_origin(&mut self, protocol: u8, ends: [SocketAddr; 2], origin: ConnectionOrigin, now_us: u64) {
         self.origins.insert(protocol, ends, origin, now_us);
     }
@@ -133,7 +134,7 @@ impl FlowStore {
         self.descriptions.invalidate();
     }
 
-    /// Records that a connection has begun. Returns false if it needs a description, for [`FlowStore::describe`].
+    /// Records that a connection has started. Returns false if the caller must describe it with [`FlowStore::describe`].
     pub fn begin(&mut self, key: &ConnectionKey, now_us: u64) -> bool {
         self.descriptions.extend(key, now_us)
     }
@@ -148,7 +149,7 @@ impl FlowStore {
         self.descriptions.share(description)
     }
 
-    /// Records a connection that conntrack has forgotten. Calls `describe` if its start was missed.
+    /// Records a connection that conntrack has removed. Calls `describe` if the connection's start was missed.
     pub fn finish(
         &mut self,
         connection: TrackedConnection,
@@ -214,7 +215,8 @@ impl FlowStore {
         }
     }
 
-    /// Copies what a query needs, for another thread. `tracked` are conntrack's entries, read before its latest events.
+    /// Copies the data that a query needs, so that another thread can build the report. `tracked` are conntrack's entries,
+    /// which must have been read before its latest events were applied.
     pub fn snapshot(&self, query: FlowQuery, tracked: Vec<TrackedConnection>, now_us: u64) -> Snapshot {
         let now_ms = now_us / 1000;
         let since_ms = query.start(now_ms);

@@ -1,5 +1,5 @@
-//! Writes NetworkPolicies that allow observed connections. Pods are selected by their labels, servers outside by their DNS name,
-//! and only other ends by address.
+//! Generates NetworkPolicies that allow observed connections. Pods are selected by label and external servers by DNS name. Only
+//! the remaining peers are listed by address.
 
 mod yaml;
 
@@ -30,7 +30,7 @@ const UDP: u8 = 17;
 /// A workload's namespace and name.
 pub type WorkloadName = (String, String);
 
-/// What is known of the cluster apart from its traffic.
+/// Information about the cluster that does not come from the flow log.
 #[derive(Debug, Clone, Default)]
 pub struct Cluster {
     /// The pods that exist now, with their workloads and all their labels.
@@ -48,7 +48,7 @@ pub struct Cluster {
 pub struct Options {
     /// True to allow only the observed clients of published ports.
     pub seen_clients_only: bool,
-    /// True to allow the whole namespace of a pod that no selector can name.
+    /// True to allow a pod's whole namespace if no selector can identify the pod.
     pub whole_namespaces: bool,
 }
 
@@ -76,7 +76,7 @@ pub struct Policy {
     selector: Labels,
     /// The rules of each restricted direction, by the name of their peer.
     rules: BTreeMap<Side, BTreeMap<String, Rule>>,
-    /// The servers that are allowed by name, by protocol and port. They need a second policy, of Calico's kind.
+    /// The servers that are allowed by DNS name, grouped by protocol and port. They need a separate Calico NetworkPolicy.
     names: BTreeMap<(u8, u16), BTreeSet<DomainName>>,
 }
 
@@ -125,13 +125,14 @@ impl<'a> Suggester<'a> {
         self.warnings
     }
 
-    /// Returns true if a rule can allow this party. That is not so for a removed container without labels.
+    /// Returns true if a rule can allow this party. It cannot for a removed container without labels, unless `whole_namespaces`
+    /// is set.
     pub fn can_name(&mut self, party: &Party) -> bool {
         party.kind != PartyKind::Pod || self.options.whole_namespaces || !self.selector(party).is_empty()
     }
 
-    /// Returns a policy for each selected workload with traffic, and for each of `quiet` that has published a port. It allows
-    /// these edges and the published ports, and denies everything else.
+    /// Returns a policy for each selected workload that has traffic, and for each selected workload in `quiet` that publishes a
+    /// port. The policies allow these edges and the published ports, and deny everything else.
     pub fn restrict(
         &mut self,
         edges: &[&Edge],
@@ -237,7 +238,7 @@ impl<'a> Suggester<'a> {
             ));
             return;
         }
-        // A rule for a DNS server must not depend on a lookup.
+        // A DNS server is never allowed by name, because resolving the name would require that server.
         if let Some(name) = peer.name.as_ref().filter(|_| side == Side::Egress && !is_dns(edge)) {
             policy.names.entry(port).or_default().insert(name.clone());
             return;
@@ -257,7 +258,8 @@ impl<'a> Suggester<'a> {
         }
     }
 
-    /// Any node may be the next client, and its address depends on where the pod runs.
+    /// Returns the addresses of all nodes as peers. Any node may be the next client, and its source address depends on where
+    /// the pod runs.
     fn nodes(&mut self, edge: &Edge, subject: &Party) -> Vec<Peer> {
         self.warnings.insert(format!(
             "{} accepts connections from nodes, which a rule can only list by address; update it when you add a node",
@@ -315,8 +317,8 @@ impl<'a> Suggester<'a> {
         }
     }
 
-    /// Returns the labels that name a workload, or all its labels if those would also select another workload. A single pod
-    /// without an identifying label is selected by its name. The result is empty if that pod is gone.
+    /// Returns the labels that identify a workload, or all its labels if those would also select another workload. A standalone
+    /// pod without an identifying label is selected by its name. The result is empty if that pod no longer exists.
     fn selector(&mut self, party: &Party) -> Labels {
         let key = workload_of(party);
         if let Some(known) = self.selectors.get(&key) {
@@ -336,7 +338,7 @@ impl<'a> Suggester<'a> {
         let name = NAME_LABELS.into_iter().find(|key| all.contains_key(*key));
         let mut short = all.clone();
         short.retain(|key, _| Some(key.as_str()) == name || QUALIFYING_LABELS.contains(&key.as_str()));
-        // Other labels of a single container may come from its image.
+        // Other labels do not identify a standalone container, because they may come from its image.
         let is_identified = name.is_some() || all.values().any(|value| *value == key.1);
         let is_single = own().next().is_some() && own().all(|pod| pod.pod == party.workload);
         let selector = if name.is_some() && other_match(&short).is_none() {
@@ -389,7 +391,7 @@ fn ends(edge: &Edge, side: Side) -> (&Party, &Party) {
     }
 }
 
-/// External ends get a rule for each port, because each port has its own addresses.
+/// Returns the name of the rule for a peer. External peers get one rule per port, because each port has its own addresses.
 fn rule_name(peer: &Party, edge: &Edge) -> String {
     match peer.kind {
         _ if is_node_resolver(edge) => "the DNS server of the node".into(),

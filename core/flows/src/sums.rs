@@ -13,9 +13,10 @@ use crate::interner::Shared;
 /// first, so that a port scan cannot displace real traffic. Those of pods without labels follow, because every `docker run --rm`
 /// has a new name. The oldest sums are dropped next.
 const MAX_SUMS: usize = 8_192;
-/// A client with more sums of named servers, such as a crawler, loses them as early as a pod without labels.
+/// If a client, such as a crawler, has more than this many sums for servers with DNS names, those sums are dropped as early as
+/// the sums of pods without labels.
 const MANY_NAMES: usize = 512;
-/// A sum with this many addresses may have had more.
+/// Maximum number of addresses stored in a sum. A sum that has this many may be incomplete.
 pub(crate) const MAX_ADDRESSES: usize = 17;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -29,7 +30,7 @@ pub(crate) struct SumKey {
     pub(crate) is_translated: bool,
     protocol: u8,
     port: u16,
-    /// Set if one end is not a pod, so that each family has its own room for addresses.
+    /// The address family, if one end is not a pod. This gives each family its own `MAX_ADDRESSES` limit.
     family: Option<Family>,
 }
 
@@ -56,7 +57,7 @@ impl Sums {
     pub(crate) fn add(&mut self, entry: &Entry, node: &str) {
         let latest = key_of(&entry.connection);
         let parties = entry.workloads().map(Shared::clone);
-        // The server's node counts a connection from outside that this node only passes on.
+        // Skip a connection from outside that this node only forwards, because the server's node counts it.
         let is_passed_on = parties[0].kind == PartyKind::Outside
             && entry.crossing(node) == Crossing::Outgoing
             && entry.connection.translated[0] == entry.connection.original[0];
@@ -66,7 +67,8 @@ impl Sums {
         let last = entry.last_ms();
         let first = entry.start_ms().unwrap_or(last);
         let is_counted = entry.start_ms().unwrap_or(0) < self.restored_until;
-        // The previous agent knew the pods of such a connection. This one only learns how long it stays open.
+        // The previous agent has already counted such a connection, and knew its pods. Only the time until which it stays open
+        // is new.
         let has_unknown_end = parties.iter().any(|party| party.kind == PartyKind::UnknownPod);
         if is_counted && (last < self.restored_until || has_unknown_end) {
             return;
@@ -132,7 +134,7 @@ impl Sums {
         (sum.totals, sum.last_start) = (added(sum.totals, totals), sum.last_start.max(last_start));
     }
 
-    /// Returns the sums that have a connection at or after a time.
+    /// Returns the sums that have a connection at or after `time_ms`.
     pub(crate) fn since(&self, time_ms: u64) -> Sums {
         let recent = self.all.iter().filter(|(_, sum)| sum.totals.last >= time_ms);
         let all = recent.map(|(key, sum)| (key.clone(), sum.clone())).collect();
@@ -152,7 +154,7 @@ impl Sums {
         };
         let mut ranks: Vec<(bool, bool, u64)> = self.all.iter().map(|(key, sum)| rank(key, sum)).collect();
         let (lower, limit, _) = ranks.select_nth_unstable(MAX_SUMS / 4);
-        // All open connections have the same time.
+        // All open connections have the same time, so ties are common. Drop only as many tied sums as necessary.
         let mut ties = 1 + lower.iter().filter(|rank| *rank == limit).count();
         self.all.retain(|key, sum| {
             let is_tie = rank(key, sum) == *limit && ties > 0;

@@ -1,4 +1,4 @@
-//! Barriers: one node wants to know when all members that live have every object in their kernels.
+//! Barriers, with which a node waits until all live members have applied every object to their kernels.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -11,17 +11,17 @@ use crate::mesh::Mesh;
 use crate::wire::Message;
 use crate::{Answer, Moment, Output};
 
-/// How long the members may take: longer than each of them tries to get there.
+/// How long to wait for the members' answers. It is longer than the time that each member waits for its own kernel.
 const PATIENCE: Moment = Moment::from_secs(15);
 
-/// Barriers that are open.
+/// The barriers that are in progress.
 #[derive(Debug, Default)]
 pub(crate) struct Barriers {
-    /// Those of this node.
+    /// Barriers that this node started.
     own: BTreeMap<u64, Barrier>,
-    /// Those of others that the agent has to answer.
+    /// Barriers from other nodes that are waiting for the local agent's answer.
     asked: BTreeMap<u64, Sender>,
-    /// What it has answered, as the answer may get lost.
+    /// Recent answers with their times, kept so that a lost answer can be sent again.
     answered: BTreeMap<u64, (Vec<String>, Moment)>,
 }
 
@@ -42,10 +42,10 @@ impl Barriers {
 }
 
 impl Mesh {
-    /// Asks all members that live, this one included.
+    /// Starts a barrier for all live members, including this node.
     pub(crate) fn begin_barrier(&mut self, ticket: u64) {
         let now = self.env.now.moment;
-        // They need the latest objects first.
+        // Send pending gossip now, because the members need the latest objects first.
         self.env.rumors.hurry(now);
         let members = self.members.living().chain([self.me]).collect();
         let number = self.env.random.number();
@@ -54,7 +54,7 @@ impl Mesh {
         self.ask_agent(number);
     }
 
-    /// Ends the barriers that everybody has answered, and asks the others again.
+    /// Completes the barriers that all members have answered or that have timed out, and resends the requests of the others.
     pub(crate) fn advance_barriers(&mut self) {
         if self.barriers.own.is_empty() {
             return;
@@ -63,7 +63,7 @@ impl Mesh {
         let living: BTreeSet<Peer> = self.members.living().chain([self.me]).collect();
         let mut open = BTreeMap::new();
         for (number, mut barrier) in mem::take(&mut self.barriers.own) {
-            // A member that has died meanwhile is not waited for. The outcome names it.
+            // Do not wait for a member that has died since the barrier started. The result lists it as absent.
             let missing = barrier.members.iter().filter(|peer| !barrier.answers.contains_key(*peer));
             let missing: Vec<Peer> = missing.filter(|peer| living.contains(*peer)).copied().collect();
             if missing.is_empty() || barrier.until <= now {
@@ -101,7 +101,7 @@ impl Mesh {
         if late.is_empty() && absent.is_empty() { Answer::Done } else { Answer::Unsettled { late, absent } }
     }
 
-    /// Another node asks.
+    /// Handles a barrier request from another node.
     pub(crate) fn hear_barrier(&mut self, from: Sender, number: u64, objects: u64) {
         let now = self.env.now.moment;
         self.barriers.answered.retain(|_, (_, time)| now < *time + PATIENCE);
@@ -109,20 +109,21 @@ impl Mesh {
             let reasons = reasons.clone();
             self.env.reply(from, Message::Settled { barrier: number, reasons });
         } else if self.records.objects() != objects {
-            // It is asked again when it has them.
+            // This node's objects differ from the sender's. Synchronize first, and answer when the sender repeats its request.
             self.comparisons.hurry(from.peer, now);
         } else if self.barriers.asked.insert(number, from).is_none() {
             self.ask_agent(number);
         }
     }
 
-    /// Asks the agent once the objects are written: what it confirms must still be in force after its restart.
+    /// Passes a barrier to the agent after the objects are saved to disk, so that what the agent confirms still holds after a
+    /// restart.
     fn ask_agent(&mut self, number: u64) {
         self.env.write(Writes::Now);
         self.env.report(Output::BarrierAsked(number));
     }
 
-    /// The agent answers.
+    /// Handles the local agent's answer to a barrier.
     pub(crate) fn settle_barrier(&mut self, number: u64, reasons: Vec<String>) {
         if let Some(barrier) = self.barriers.own.get_mut(&number) {
             barrier.answers.insert(self.me, reasons);
@@ -132,7 +133,7 @@ impl Mesh {
         }
     }
 
-    /// A member answers.
+    /// Handles another member's answer to a barrier.
     pub(crate) fn hear_settled(&mut self, from: Sender, number: u64, reasons: Vec<String>) {
         if let Some(barrier) = self.barriers.own.get_mut(&number) {
             barrier.answers.insert(from.peer, reasons);

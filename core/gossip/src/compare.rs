@@ -1,7 +1,7 @@
-//! Comparing: two nodes whose hashes differ find out in what, and give each other what they lack.
+//! Anti-entropy: two nodes whose hashes differ find the differing items, and send each other the missing ones.
 //!
-//! A newcomer gets everything at once. So does a node that was away for longer than deletions are remembered: it takes the
-//! others' view before it tells anything, and keeps only the objects that they may never have seen.
+//! A new node receives the full state. So does a node that was offline for longer than deletions are remembered. It adopts the
+//! other nodes' state before it gossips anything, and keeps only those of its objects that they may never have seen.
 
 use std::collections::BTreeSet;
 
@@ -13,67 +13,71 @@ use crate::rumor::Spread;
 use crate::wire::{Changes, Message};
 use crate::{Moment, Output};
 
-/// How long news may take to arrive before nodes compare, and how often a node does that.
+/// How long to wait for gossip to arrive before starting a comparison. The next constant is the minimum interval between
+/// comparisons.
 const DELAY: Moment = Moment::from_millis(300);
 const PACE: Moment = Moment::from_secs(1);
-/// How many bytes of records a node gets at a time, and how many things if it is not new.
+/// Maximum number of record bytes in one message. The next constant limits the number of items that are requested or pushed at
+/// once.
 const MAX_CONTENTS: usize = 1 << 20;
 const MAX_ITEMS: usize = 4096;
-/// How long objects that were deleted meanwhile could come back with a node.
+/// After a node has been offline this long, its state could restore deleted objects, because deletions are no longer
+/// remembered.
 const WEEK_MS: u64 = 7 * 24 * 3600 * 1000;
-/// How long a node that was away looks for one that was not. If all were away, those that ran alone begin, and others follow.
+/// How long a node that was offline searches for an up-to-date member. If all members were offline, those whose agent kept
+/// running give up first, and restarted ones then synchronize from them.
 const SEARCH: Moment = Moment::from_secs(30);
 const SEARCH_AFTER_START: Moment = Moment::from_secs(60);
-/// How long a member that has come back may take to exchange everything with the others.
+/// How long a returning member may take to synchronize with the others.
 const CATCHING_UP: Moment = Moment::from_secs(120);
 
-/// What this node has compared.
+/// The state of this node's synchronization with other members.
 #[derive(Debug, Default)]
 pub(crate) struct Comparisons {
-    /// It has heard everything once.
+    /// True once this node has received the full state.
     is_synced: bool,
     absence: Option<Absence>,
-    /// It has heard another node since the agent started.
+    /// True if this node has received a message from another node since the agent started.
     has_met: bool,
     due: Option<(Moment, Peer)>,
     last: Option<Moment>,
-    /// When a member last came back, or was heard for the first time.
+    /// The last time that a member returned or was seen for the first time.
     last_arrival: Option<Moment>,
 }
 
-/// This node was away for too long to know what was deleted.
+/// The state of a node that was offline for too long to know which records were deleted.
 #[derive(Debug)]
 struct Absence {
-    /// Until then another one may know it.
+    /// The time at which the node stops searching for an up-to-date member.
     until: Moment,
-    /// The buckets that it has taken from others.
+    /// The buckets whose contents the node has already adopted from other members.
     taken: BTreeSet<u8>,
 }
 
 impl Comparisons {
-    /// Whether this node knows everything that it should, and may tell others.
+    /// Returns true if this node's state is up to date, so that it may share the state with other nodes.
     pub(crate) fn is_current(&self) -> bool {
         self.is_synced && self.absence.is_none()
     }
 
-    /// Whether every member that lives has had the time to compare with the others.
+    /// Returns true if this node is up to date, and every live member has had enough time to synchronize.
     pub(crate) fn is_steady(&self, now: Moment) -> bool {
         self.is_current() && self.last_arrival.is_none_or(|arrival| arrival + CATCHING_UP <= now)
     }
 
-    /// Compares soon with a member that has come back.
+    /// Records that a member has appeared or returned, and schedules a comparison with it.
     pub(crate) fn greet(&mut self, peer: Peer, now: Moment) {
         self.last_arrival = Some(now);
         self.plan(peer, now);
     }
 
-    /// Compares with a member soon.
+    /// Schedules a comparison with a member after a short delay, unless a comparison is already scheduled.
     pub(crate) fn plan(&mut self, peer: Peer, now: Moment) {
         let earliest = self.last.map_or(now, |last| last + PACE);
         self.due.get_or_insert((earliest.max(now + DELAY), peer));
     }
 
-    /// Compares with a member as soon as it may.
+    /// Schedules a comparison with a member as early as the rate limit allows, replacing any scheduled one.
     pub(crate) fn hurry(&mut self, peer: Peer, now: Moment) {
         let earliest = self.last.map_or(now, |last| last + DELAY);
         self.due = Some((earliest.max(now), peer));
@@ -86,7 +90,7 @@ impl Comparisons {
 }
 
 impl Mesh {
-    /// This node knows everything that there is.
+    /// Records that this node has the full state, and reports that to the agent the first time.
     pub(crate) fn note_synced(&mut self) {
         if !self.comparisons.is_synced {
             self.comparisons.is_synced = true;
@@ -96,7 +100,7 @@ impl Mesh {
         self.env.rumors.is_quiet = !self.comparisons.is_current();
     }
 
-    /// Another node is heard. If that is the first time in a week, others may know better what there is.
+    /// Records contact with another node. After a week without contact, this node treats its own state as outdated.
     pub(crate) fn note_presence(&mut self) {
         let now = self.env.now;
         let was_away = now.wall_ms.saturating_sub(self.heard.ms) >= WEEK_MS;
@@ -111,11 +115,11 @@ impl Mesh {
         self.comparisons.has_met = true;
     }
 
-    /// Compares with a member if that is due.
+    /// Starts the scheduled comparison if it is due.
     pub(crate) fn advance_comparison(&mut self) {
         let now = self.env.now.moment;
         if self.comparisons.absence.take_if(|absence| absence.until <= now).is_some() {
-            // All of them were away.
+            // No up-to-date member was found, so assume that all members were offline and keep the local state.
             self.note_synced();
         }
         let is_new = !self.comparisons.is_current();
@@ -132,12 +136,12 @@ impl Mesh {
         let salt = self.env.random.number();
         self.env.tell(vec![peer], Message::Compare { salt, digests: hashes.digests(salt), is_new });
         if is_new {
-            // That one may not know everything either.
+            // That member may not be up to date either, so schedule another attempt.
             self.look_for_everything();
         }
     }
 
-    /// Compares with any member soon.
+    /// Schedules a comparison with a random member, to obtain the full state.
     fn look_for_everything(&mut self) {
         let members = self.ring.table.lives().iter().filter(|(_, life)| life.run.is_member);
         let others = members.map(|(peer, _)| *peer).filter(|peer| *peer != self.me);
@@ -147,7 +151,8 @@ impl Mesh {
         }
     }
 
-    /// Another node tells what it knows.
+    /// Handles another node's bucket digests. Replies with the item hashes of the differing buckets, or with their contents if
+    /// that node is new.
     pub(crate) fn hear_compare(&mut self, from: Sender, salt: u64, digests: &[u8], is_new: bool) {
         if !self.comparisons.is_current() {
             return;
@@ -171,7 +176,8 @@ impl Mesh {
         self.env.reply(from, answer);
     }
 
-    /// Another node says in what both differ.
+    /// Handles another node's item hashes for the differing buckets. Requests the items that this node lacks, and pushes those
+    /// that the sender lacks.
     pub(crate) fn hear_items(&mut self, from: Sender, buckets: &[u8], items: Vec<u64>) {
         if !self.comparisons.is_current() {
             return;
@@ -188,7 +194,7 @@ impl Mesh {
         }
     }
 
-    /// Another node lacks something.
+    /// Handles another node's request for the items that it lacks.
     pub(crate) fn hear_want(&mut self, from: Sender, items: Vec<u64>) {
         let items: BTreeSet<u64> = items.into_iter().take(MAX_ITEMS).collect();
         if self.comparisons.is_current() {
@@ -196,7 +202,7 @@ impl Mesh {
         }
     }
 
-    /// Gives another node what it lacks, as far as that fits a message. The rest comes with the next comparisons.
+    /// Sends the given items to another node, as many as fit into one message. Later comparisons transfer the rest.
     fn push(&mut self, to: Sender, items: &BTreeSet<u64>) {
         let Changes { facts, records } = self.changes_where(|_, item| items.contains(&item));
         let mut total = 0;
@@ -209,7 +215,7 @@ impl Mesh {
         self.env.reply(to, Message::Push(Changes { facts, records }));
     }
 
-    /// The hashes of everything in these buckets.
+    /// Returns the hashes of all items in the given buckets.
     fn items_in(&self, buckets: &BTreeSet<u8>) -> BTreeSet<u64> {
         let all = self.ring.table.items().chain(self.records.items());
         all.filter(|(bucket, _)| buckets.contains(bucket)).map(|(_, item)| item).collect()
@@ -222,7 +228,8 @@ impl Mesh {
         }
     }
 
-    /// Takes in everything that another node has in these buckets. If this node is new or was away, that is what there is.
+    /// Merges another node's full contents of the given buckets. If this node is new or was offline, it treats them as
+    /// authoritative.
     pub(crate) fn hear_contents(&mut self, from: Peer, buckets: &[u8], changes: Changes, is_all: bool) {
         let keys: BTreeSet<String> = changes.records.iter().map(|record| record.key.clone()).collect();
         self.take_changes(changes);
@@ -232,7 +239,7 @@ impl Mesh {
         if let Some(absence) = &mut self.comparisons.absence {
             let mut taken: BTreeSet<u8> = buckets.iter().copied().collect();
             if is_all {
-                // It has nothing in the others.
+                // The sender has no items in the remaining buckets.
                 taken.extend((0..=u8::MAX).filter(|bucket| !absence.taken.contains(bucket)));
             }
             self.records.remove_unknown(&taken, &keys, self.own.node, self.shared.ms, &mut self.env);
@@ -246,7 +253,7 @@ impl Mesh {
         }
     }
 
-    /// Takes in news.
+    /// Merges ring facts and records received from another node.
     pub(crate) fn take_changes(&mut self, Changes { facts, records }: Changes) {
         self.ring.merge(facts, Spread::Now, &mut self.env);
         for record in records {

@@ -1,4 +1,5 @@
-//! What the parts of the mesh share: time and random numbers come in, messages and reports go out.
+//! The context that all parts of the mesh share: the current time, random numbers, and the queue of outgoing messages and
+//! reports.
 
 use std::mem;
 use std::net::SocketAddr;
@@ -12,16 +13,16 @@ use crate::rumor::Rumors;
 use crate::wire::Message;
 use crate::{Drops, Moment, Now, Output};
 
-/// The shortest and the longest time until a question is repeated.
+/// The shortest and the longest interval before a request is retried.
 const FIRST_PAUSE: Moment = Moment::from_millis(200);
 const LONGEST_PAUSE: Moment = Moment::from_secs(2);
 
-/// How long to wait for an answer after so many tries before this one.
+/// Returns how long to wait for a reply, given the number of previous attempts (exponential backoff).
 pub(crate) fn pause(tries: u32) -> Moment {
     (FIRST_PAUSE * 2_u32.pow(tries.min(8))).min(LONGEST_PAUSE)
 }
 
-/// Random numbers.
+/// A seeded random number generator.
 pub(crate) struct Random(ChaCha20Rng);
 
 impl Random {
@@ -39,13 +40,13 @@ impl Random {
         self.0.next_u64()
     }
 
-    /// A time up to this one.
+    /// Returns a random duration that is shorter than `most`.
     pub(crate) fn time(&mut self, most: Moment) -> Moment {
         let millis = u64::try_from(most.as_millis()).unwrap_or(u64::MAX);
         Moment::from_millis(self.number() % millis.max(1))
     }
 
-    /// Some of the items, each as probable as the others.
+    /// Returns up to `most` items, chosen uniformly at random (reservoir sampling).
     pub(crate) fn choose<T>(&mut self, most: usize, items: impl IntoIterator<Item = T>) -> Vec<T> {
         let mut chosen: Vec<T> = Vec::new();
         for (before, item) in (0_u64..).zip(items) {
@@ -62,41 +63,41 @@ impl Random {
     }
 }
 
-/// What has to be on the disk before anything that follows leaves the node.
+/// How pending changes must be saved before the node sends its queued messages.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Writes {
-    /// Nothing: it may be written a little later, with more.
+    /// Nothing needs to be saved first. Changes may be written later, in a batch.
     #[default]
     Later,
-    /// Everything, but a loss of power may undo it.
+    /// All changes must be written first, but they need not survive a power failure.
     Now,
-    /// Everything, for good.
+    /// All changes must be written first, and must survive a power failure.
     Durable,
 }
 
-/// Who has sent a message.
+/// The sender of a received message.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Sender {
     pub(crate) peer: Peer,
-    /// It came through other members, so the answer goes through others, too.
+    /// True if the message was relayed by other members, in which case the reply is relayed too.
     pub(crate) is_relayed: bool,
 }
 
-/// Something that has to be done when everything before it was done.
+/// A queued action. Actions are carried out in order.
 #[derive(Debug)]
 pub(crate) enum Step {
-    /// Sends a message to some members, through others as well if it `is_relayed`.
+    /// Sends a message to the given members. If `is_relayed` is set, it is also sent through other members.
     Tell {
         to: Vec<Peer>,
         message: Message,
         is_relayed: bool,
     },
-    /// Sends a message to whoever is at an address.
+    /// Sends a message to an address, whichever node is there.
     Call(SocketAddr, Message),
     Report(Output),
 }
 
-/// Time, random numbers, and what has to be done.
+/// The current time, the random number generator, and the queued actions.
 pub(crate) struct Env {
     pub(crate) now: Now,
     pub(crate) random: Random,
@@ -118,22 +119,22 @@ impl Env {
         }
     }
 
-    /// Whatever follows waits for the disk.
+    /// Requires pending changes to be saved at least as strictly as `writes` before the queued actions are carried out.
     pub(crate) fn write(&mut self, writes: Writes) {
         self.writes = self.writes.max(writes);
     }
 
-    /// Reports something to the agent.
+    /// Queues an output for the agent.
     pub(crate) fn report(&mut self, output: Output) {
         self.steps.push(Step::Report(output));
     }
 
-    /// Sends a message to some members.
+    /// Sends a message directly to the given members.
     pub(crate) fn tell(&mut self, to: Vec<Peer>, message: Message) {
         self.steps.push(Step::Tell { to, message, is_relayed: false });
     }
 
-    /// Sends a message the same way as another one has come.
+    /// Replies to a sender, through relays if its message was relayed.
     pub(crate) fn reply(&mut self, Sender { peer, is_relayed }: Sender, message: Message) {
         self.steps.push(Step::Tell { to: vec![peer], message, is_relayed });
     }
@@ -143,18 +144,19 @@ impl Env {
         self.steps.push(Step::Call(to, message));
     }
 
-    /// Asks a member something of the ring; from the second try on also through others, as it may not be reached directly.
+    /// Sends a ring request to a member. Retries are also relayed through other members, in case the member is not directly
+    /// reachable.
     pub(crate) fn ask(&mut self, to: Peer, message: RingMessage, tries: u32) {
         self.answer(Sender { peer: to, is_relayed: tries > 0 }, message);
     }
 
-    /// Answers a message of the ring. What the answer says is on the disk before.
+    /// Replies to a ring message. Pending changes are written to disk before the reply is sent.
     pub(crate) fn answer(&mut self, to: Sender, message: RingMessage) {
         self.write(Writes::Now);
         self.reply(to, Message::Ring(message));
     }
 
-    /// What has to be done, and what has to be written before.
+    /// Returns the write requirement and the queued actions, and resets both.
     pub(crate) fn take_steps(&mut self) -> (Writes, Vec<Step>) {
         (mem::take(&mut self.writes), mem::take(&mut self.steps))
     }

@@ -1,4 +1,4 @@
-//! What goes into the mesh and comes out of it.
+//! The inputs and outputs of the mesh engine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -7,148 +7,140 @@ use crate::Token;
 use tartan_model::{NetworkName, NodeId, NodeName};
 use thiserror::Error;
 
-/// What a mesh takes in. A ticket is any number that the agent knows the answer by.
+/// An input to the mesh. A ticket is any number that the agent chooses to match a request with its answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Input {
-    /// A message that was opened, and where it came from. The port is 0 if it came by TCP.
+    /// A decrypted message and its source address. The port is 0 if the message arrived over TCP.
     Message(SocketAddr, Vec<u8>),
-    /// Where this node takes messages; all addresses. Before it has one it does not join.
+    /// The complete list of addresses on which this node receives gossip. The node does not join until it has one.
     Addresses(Vec<SocketAddr>),
-    /// Where other nodes of this mesh take messages, to begin with.
+    /// Gossip addresses of other nodes in this mesh, used for the first contact.
     Contacts(Vec<SocketAddr>),
-    /// Writes an object, or an entry of this node, or deletes it.
+    /// Writes or deletes a record, which is either an object or one of this node's entries.
     Put {
         /// The record's key.
         key: String,
-        /// At most [`crate::MAX_VALUE`] bytes.
+        /// The new value, of at most [`crate::MAX_VALUE`] bytes. `None` deletes the record.
         value: Option<Vec<u8>>,
     },
-    /// Asks for a number to use. It is answered when there is one.
+    /// Requests a ring number, which stands for one address block in each pool. The answer comes when a number is available.
     Claim {
-        /// The answer's ticket.
+        /// Identifies the answer to this request.
         ticket: u64,
-        /// This one, if this node has it. Otherwise one that it does not use yet.
+        /// The preferred number. If this node does not own it, the node takes one of its unused numbers.
         wanted: u16,
-        /// One below this.
+        /// The exclusive upper bound for the number.
         below: u16,
     },
-    /// A number is not used any more.
+    /// Releases a ring number that the agent no longer uses.
     Release(u16),
-    /// The addresses that pods of this node have in numbers of others; all of them.
+    /// The complete set of local pod addresses that lie in other nodes' blocks, each with the block's ring number.
     Guests(BTreeSet<(u16, IpAddr)>),
-    /// Asks for an address in a number of another node, for a pod that moves here.
+    /// Asks to borrow an address from another node's block, for a pod that moves to this node.
     Borrow {
-        /// The answer's ticket.
+        /// Identifies the answer to this request.
         ticket: u64,
-        /// The number that the address belongs to.
+        /// The ring number of the block that contains the address.
         number: u16,
-        /// The network.
         network: NetworkName,
-        /// The address.
         address: IpAddr,
     },
-    /// The pod with such an address is gone.
+    /// Returns a borrowed address after its pod was removed.
     Return {
-        /// The number that the address belongs to.
+        /// The ring number of the block that contains the address.
         number: u16,
-        /// The network.
         network: NetworkName,
-        /// The address.
         address: IpAddr,
     },
     /// The answer to [`Output::LoanAsked`].
     Lend {
-        /// The loan.
+        /// The loan ID from the request.
         loan: u64,
         /// False if the address is in use here.
         is_granted: bool,
     },
-    /// Asks all members that live whether their kernels have everything.
+    /// Asks all live members to confirm that they have applied every object to their kernels.
     Barrier {
-        /// The answer's ticket.
+        /// Identifies the answer to this request.
         ticket: u64,
     },
     /// The answer to [`Output::BarrierAsked`].
     Settled {
-        /// The barrier.
+        /// The barrier ID from the request.
         barrier: u64,
-        /// Why the kernel has not everything, or nothing.
+        /// The reasons why the kernel is not up to date. Empty if it is.
         reasons: Vec<String>,
     },
     /// Replaces this node's report, which is sent only to members that ask for it.
     Report(Vec<u8>),
     /// Asks other nodes for their reports. Older releases do not answer.
     AskReports {
-        /// The answer's ticket.
+        /// Identifies the answer to this request.
         ticket: u64,
         /// The nodes to ask. Failed members are skipped.
         nodes: BTreeSet<NodeId>,
     },
-    /// Forgets another node: others may have its numbers then.
+    /// Removes another node from the mesh, so that the remaining nodes can reuse its ring numbers.
     Forget {
-        /// The answer's ticket.
+        /// Identifies the answer to this request.
         ticket: u64,
-        /// The node.
+        /// The node to remove.
         node: NodeName,
-        /// Even if it answers somebody.
+        /// If true, the node is removed even if it is still alive.
         is_forced: bool,
     },
-    /// Takes this node out of the mesh. After the answer it does nothing any more, and its state can be deleted.
+    /// Removes this node from the mesh. After the answer, the engine is inactive and its saved state can be deleted.
     Leave {
-        /// The answer's ticket.
+        /// Identifies the answer to this request.
         ticket: u64,
     },
 }
 
-/// What a mesh wants done, in this order.
+/// An action that the mesh requests, or an event that it reports. Outputs must be handled in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// Writes entries to the disk, or deletes them, all or none. What follows depends on it.
+    /// Atomically writes or deletes entries on disk. This must complete before later outputs are handled.
     Save {
         /// The entries by key.
         entries: Vec<(String, Option<Vec<u8>>)>,
-        /// They have to survive a loss of power.
+        /// True if the entries must survive a power failure.
         is_durable: bool,
     },
     /// Sends a message: by UDP if it has at most [`crate::MAX_DATAGRAM`] bytes, otherwise by TCP. It may get lost.
     Send(SocketAddr, Vec<u8>),
-    /// Keeps a long message until a node behind NAT collects it.
+    /// Stores a long message until a node behind NAT fetches it.
     Offer(Token, Vec<u8>),
-    /// Collects the message that the node at this address offers, and passes it in as [`Input::Message`].
+    /// Fetches the message that the node at this address offers, and passes it in as [`Input::Message`].
     Fetch(SocketAddr, Token),
     /// Another member reports the address that this node's messages come from.
     Seen(Sighting),
-    /// A record is this now, or deleted. Records that this node writes are reported, too. Its entries below `block/` are deleted
-    /// here when it loses its numbers.
+    /// A record has a new value, or was deleted (`None`). This node's own writes are reported too. When the node loses its ring
+    /// numbers, its entries under `block/` are reported as deleted.
     Record(String, Option<Vec<u8>>),
-    /// Everything was reported.
+    /// The initial synchronization is complete, and all records have been reported.
     Synced,
-    /// Another machine has this node's name, and how that is known.
+    /// Another machine uses this node's name. The text explains how that was detected.
     NameTaken(String),
-    /// A pod moves to another node with an address of this one. After a start, loans that stand are reported again, and need no
-    /// answer.
+    /// Another node asks to borrow one of this node's addresses, for a pod that moves there. After a restart, existing loans
+    /// are reported again and need no answer.
     LoanAsked {
-        /// Names the loan.
+        /// The ID of the loan.
         loan: u64,
-        /// The network.
         network: NetworkName,
-        /// The address.
         address: IpAddr,
     },
-    /// An address is this node's own again.
+    /// A loan has ended, so this node can use the address again.
     LoanEnded {
-        /// The network.
         network: NetworkName,
-        /// The address.
         address: IpAddr,
     },
-    /// A node wants to know when this one's kernel has everything that was reported before.
+    /// A node asks for confirmation that this node's kernel has applied all previously reported records.
     BarrierAsked(u64),
     /// The answer to an input.
     Answered {
         /// The input's ticket.
         ticket: u64,
-        /// What came of it.
+        /// The result of the request.
         answer: Result<Answer, Refusal>,
     },
 }
@@ -156,7 +148,7 @@ pub enum Output {
 /// The source address of this node's messages, as another member sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sighting {
-    /// The member.
+    /// The member that observed the address.
     pub by: NodeId,
     /// The address that the member sees now.
     pub address: IpAddr,
@@ -166,46 +158,46 @@ pub struct Sighting {
     pub is_forwarded: bool,
 }
 
-/// What came of an input.
+/// The successful result of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    /// The number may be used now.
+    /// The claimed ring number, which the agent may now use.
     Number(u16),
-    /// It is done.
+    /// The request has completed.
     Done,
     /// The report of each running node that was requested, or `None` if it has not answered in time.
     Reports(BTreeMap<NodeId, Option<Vec<u8>>>),
     /// Some members have not confirmed that their kernels have every object.
     Unsettled {
-        /// The members that are alive, each with its reason.
+        /// The live members that have not confirmed, each with the reason.
         late: Vec<String>,
-        /// The members that count as dead.
+        /// The members that are considered dead.
         absent: Vec<NodeId>,
     },
 }
 
-/// Why nothing came of an input, in words for people.
+/// The reason why a request failed, with a message for the user.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Refusal {
     /// There is no such node.
     #[error("{0}")]
     Unknown(String),
-    /// The node lives.
+    /// The node to be removed is still alive.
     #[error("{0}")]
     Alive(String),
-    /// Something uses it.
+    /// The requested address is in use, or the node to be removed is the local node.
     #[error("{0}")]
     InUse(String),
-    /// Nobody has answered.
+    /// No member answered in time.
     #[error("{0}")]
     NoAnswer(String),
 }
 
-/// How many messages, or parts of them, were dropped.
+/// Counters of dropped messages and parts of messages.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Drops {
-    /// They made no sense.
+    /// Number dropped because they were malformed.
     pub malformed: u64,
-    /// They were more than a mesh may have.
+    /// Number dropped because they exceeded one of the mesh's limits.
     pub limit: u64,
 }

@@ -1,20 +1,20 @@
-//! Hashes of everything that is gossiped: two nodes compare them, and exchange only what differs.
+//! Hashes of the gossiped state. Two nodes compare them, and exchange only the items that differ.
 
 use std::collections::BTreeSet;
 
 use siphasher::sip::SipHasher13;
 
-/// Everything that is gossiped belongs to one of so many buckets.
+/// Number of buckets into which all gossiped items are divided.
 const BUCKETS: usize = 256;
-/// How many bytes of a bucket's hash a comparison carries, so that it fits a datagram.
+/// Number of bytes of each bucket's hash that a comparison sends. It is small so that the message fits into one datagram.
 const DIGEST: usize = 3;
 
-/// The hash of a text, the same in every release (SipHash-1-3 with a zero key).
+/// Returns a hash of a string that is stable across releases (SipHash-1-3 with a zero key).
 pub(crate) fn of_text(text: &str) -> u64 {
     SipHasher13::new().hash(text.as_bytes())
 }
 
-/// The hash of some numbers, the same in every release (SplitMix64).
+/// Returns a hash of several numbers that is stable across releases (SplitMix64).
 pub(crate) fn mix(words: &[u64]) -> u64 {
     words.iter().fold(0, |hash: u64, word| {
         let mut mixed = (hash ^ word).wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -24,7 +24,7 @@ pub(crate) fn mix(words: &[u64]) -> u64 {
     })
 }
 
-/// The hash of each bucket: the exclusive or of the hashes of what is in it.
+/// The hash of each bucket, which is the XOR of the hashes of its items.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Hashes([u64; BUCKETS]);
 
@@ -35,21 +35,21 @@ impl Default for Hashes {
 }
 
 impl Hashes {
-    /// Puts something of this hash into a bucket, or takes it out if it is there.
+    /// Adds an item's hash to a bucket, or removes the hash if it was added before.
     pub(crate) fn toggle(&mut self, bucket: u8, hash: u64) {
         if let Some(sum) = self.0.get_mut(usize::from(bucket)) {
             *sum ^= hash;
         }
     }
 
-    /// The hashes of everything that is in one or the other.
+    /// Returns the bucket hashes of two disjoint sets of items combined.
     pub(crate) fn with(&self, other: &Hashes) -> Hashes {
         let mut both = self.clone();
         both.0.iter_mut().zip(&other.0).for_each(|(sum, hash)| *sum ^= hash);
         both
     }
 
-    /// The same as if only these buckets had something in them.
+    /// Returns a copy in which all buckets except the given ones are empty.
     pub(crate) fn only(&self, buckets: &BTreeSet<u8>) -> Hashes {
         let mut some = Hashes::default();
         for bucket in buckets {
@@ -58,12 +58,13 @@ impl Hashes {
         some
     }
 
-    /// The hash of all buckets.
+    /// Returns a single hash over all buckets.
     pub(crate) fn total(&self) -> u64 {
         self.0.iter().fold(0, |total, hash| total ^ hash)
     }
 
-    /// What another node compares. With another salt, buckets that looked equal by chance differ.
+    /// Returns a short salted digest of each bucket, for another node to compare. Changing the salt reveals differences that a
+    /// collision hid.
     pub(crate) fn digests(&self, salt: u64) -> Vec<u8> {
         let digest = |hash: &u64| {
             let [first, second, third, ..] = mix(&[*hash, salt]).to_be_bytes();
@@ -72,7 +73,7 @@ impl Hashes {
         self.0.iter().flat_map(digest).collect()
     }
 
-    /// The buckets that differ from those of another node. None if its digests make no sense.
+    /// Returns the buckets that differ from another node's digests, or `None` if the digests have the wrong length.
     pub(crate) fn differing(&self, salt: u64, digests: &[u8]) -> Option<BTreeSet<u8>> {
         if digests.len() != BUCKETS * DIGEST {
             return None;

@@ -1,15 +1,15 @@
-//! The mesh: nodes that find each other and share their state without a store.
+//! The gossip mesh, in which nodes discover each other and share their state without a central store.
 //!
-//! An engine: messages, time and random numbers come in; messages, writes for the disk and answers go out. It has no socket, no
-//! clock and no file.
+//! This crate does no I/O and reads no clock. It takes messages, the time and a random seed, and returns messages, disk writes
+//! and answers.
 //!
-//! - `members`: who lives. Packets of pods never depend on it.
-//! - `records`: what other backends keep in a store. Of two versions the later one is kept; whoever loses by that is named.
-//! - `ring`: which node may hand out which addresses, in a partition, too.
+//! - `members`: tracks which nodes are alive. Pod traffic never depends on it.
+//! - `records`: the data that other backends keep in a store. The later of two versions wins, and a lost write is reported.
+//! - `ring`: decides which node may allocate which addresses, even during a network partition.
 //! - `nat`: how members behind NAT are recognized and reached.
-//! - `rumor` and `compare`: how everybody hears of it.
+//! - `rumor` and `compare`: spread changes to all members.
 //!
-//! What a node says is on its disk first: carry out the outputs of each call in their order.
+//! A node must save its state to disk before it announces that state, so always carry out the outputs of each call in order.
 
 mod barrier;
 mod compare;
@@ -45,29 +45,29 @@ pub use saved::SavedError;
 pub use seal::Sealer;
 pub use status::{MemberStatus, Note, Status};
 
-/// The numbers of the ring, from 0 on. A number stands for one block of each pool of each network.
+/// The size of the ring, whose numbers start at 0. Each number stands for one block in each pool of each network.
 pub const NUMBERS: u16 = 4096;
-/// A message that is longer, in bytes, goes by TCP.
+/// Maximum size in bytes of a message sent over UDP. Longer messages use TCP.
 pub const MAX_DATAGRAM: usize = 1200;
-/// The longest value of a record in bytes.
+/// Maximum size of a record's value in bytes.
 pub const MAX_VALUE: usize = 256 << 10;
 
-/// A random name for a long message that waits to be collected.
+/// A random ID for a long message that is waiting to be fetched.
 pub type Token = [u8; 16];
 
 /// The time since the machine started.
 pub type Moment = Duration;
 
-/// The time of a call.
+/// The current time, as passed to each call of the engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Now {
-    /// The time that everything is measured by.
+    /// The monotonic time, used for all timers.
     pub moment: Moment,
-    /// Milliseconds since 1970 by the machine's clock. It orders versions, and may be wrong.
+    /// The wall clock time in milliseconds since 1970. It is used to order versions, and may be wrong.
     pub wall_ms: u64,
 }
 
-/// Tells a mesh from all others: 128 random bits, written as 32 hexadecimal digits.
+/// The unique ID of a mesh: 128 random bits, written as 32 hexadecimal digits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct MeshId(pub [u8; 16]);
 
@@ -77,41 +77,39 @@ impl fmt::Display for MeshId {
     }
 }
 
-/// What a mesh tells strangers of itself.
+/// The identity of a mesh, which it also shows to nodes that are not members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Charter {
-    /// The mesh.
     pub id: MeshId,
-    /// The node that founded it.
+    /// The node that created the mesh.
     pub founder: NodeName,
-    /// When, in milliseconds since 1970.
+    /// The creation time in milliseconds since 1970.
     pub founded_ms: u64,
 }
 
-/// This node.
+/// The identity of the local node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Own {
-    /// Its id.
     pub node: NodeId,
-    /// Its name. Of two machines with one name the second is refused.
+    /// The node's name. If two machines use the same name, the second one is refused.
     pub name: NodeName,
-    /// Tells its machine from others.
+    /// A value that distinguishes this machine from other machines.
     pub machine: u64,
 }
 
-/// How a node begins.
+/// The ways in which a node can start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Start {
-    /// It founds a mesh.
+    /// The node creates a new mesh.
     Found(Charter),
-    /// It was let into one.
+    /// The node was admitted to an existing mesh.
     Join(Charter),
-    /// It goes on where it was.
+    /// The node resumes from its saved state.
     Resume {
-        /// Everything that it saved.
+        /// All entries that the node saved.
         entries: Vec<(String, Vec<u8>)>,
-        /// Whether the machine has run since, and the entries are the last that were saved. Otherwise pods are gone, and the
-        /// entries may be old.
+        /// True if the machine has not rebooted since, so that the entries are the last ones saved. After a reboot, the pods
+        /// are gone and the entries may be outdated.
         is_same_boot: bool,
     },
 }

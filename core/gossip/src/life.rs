@@ -1,4 +1,4 @@
-//! Nodes as the mesh knows them: by the hash of their names, and by their lives.
+//! Node identities in the mesh: the hash of a node's name, its incarnations, and the data that it publishes about itself.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -8,12 +8,13 @@ use tartan_model::{NodeId, NodeName};
 
 use crate::hash::{mix, of_text};
 
-/// Times and counters are below this: whatever says otherwise is malformed, and cannot stop all that comes after it.
+/// Exclusive upper bound for timestamps and counters. Larger values are rejected, because they would win against all later
+/// updates.
 pub(crate) const LATEST: u64 = 1 << 48;
-/// The most addresses that a node has.
+/// Maximum number of gossip addresses of a node.
 pub(crate) const MAX_ADDRESSES: usize = 8;
 
-/// A node: the hash of its name, which is the same after it has lost its disk.
+/// Identifies a node by the hash of its name, which stays the same even if the node loses its disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Peer([u8; 8]);
 
@@ -38,13 +39,13 @@ impl fmt::Display for Peer {
     }
 }
 
-/// One life of a node: it ends when the machine starts again, or the node's state is lost. Later ones are greater.
+/// One incarnation of a node. It ends when the machine reboots or the node's state is lost. Later incarnations compare greater.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Run {
-    /// When it began, or one more than the latest that was known.
+    /// The start time in milliseconds, raised if necessary to one more than that of the latest known incarnation.
     pub(crate) ms: u64,
     pub(crate) random: u32,
-    /// False while the node registers.
+    /// False while the node is still registering with the mesh.
     pub(crate) is_member: bool,
 }
 
@@ -58,20 +59,20 @@ impl Run {
     }
 }
 
-/// What a node tells of itself. Of two, the greater is the later one.
+/// The data that a node publishes about itself. Later versions compare greater.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Life {
     pub(crate) run: Run,
-    /// How often it told something else in this run.
+    /// Number of times that the node has changed this data during the current run.
     pub(crate) revision: u32,
     #[serde(with = "node_id")]
     pub(crate) node: NodeId,
-    /// The machine that it runs on.
+    /// The ID of the machine that the node runs on.
     pub(crate) machine: u64,
     pub(crate) name: NodeName,
     /// The node's gossip addresses. Port 0 marks the address of a NAT router that forwards no ports to the node.
     pub(crate) addresses: Vec<SocketAddr>,
-    /// How many numbers of the ring it uses.
+    /// Number of ring numbers that the node uses.
     pub(crate) in_use: u16,
 }
 
@@ -107,12 +108,13 @@ impl Life {
         self.addresses.iter().any(|address| address.ip() == ip && address.port() != 0)
     }
 
-    /// Whether it keeps the limits.
+    /// Returns true if the start time and the number of addresses are within their limits.
     pub(crate) fn is_sound(&self) -> bool {
         self.run.ms < LATEST && self.addresses.len() <= MAX_ADDRESSES
     }
 
-    /// Whether both were told by one machine at one place, as far as that can be known.
+    /// Returns true if both values appear to come from the same host: they have the same machine ID, and share an address
+    /// unless one has none.
     pub(crate) fn is_at(&self, other: &Life) -> bool {
         let is_unknown = self.addresses.is_empty() || other.addresses.is_empty();
         let shares_address =

@@ -1,4 +1,4 @@
-//! What both sides of a session agree on, and which of their connections stays (RFC 4271, section 6.8).
+//! Negotiation of session parameters from the OPEN messages, and connection collision detection (RFC 4271, section 6.8).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,25 +14,25 @@ use crate::role::Role;
 use crate::update::Decoding;
 use crate::{Asn, Moment};
 
-/// How long a connection waits for the peer's OPEN on one that would win.
+/// How long a connection that would lose a collision waits for the peer's OPEN to arrive on the winning connection.
 const YIELD_TIME: Duration = Duration::from_secs(1);
 
 /// The OPEN error "Unsupported Capability" (RFC 5492, section 5), which this side sends only for address families.
 const NO_COMMON_FAMILY: u8 = 7;
 
 impl SessionConfig {
-    /// The role of this side. Within an AS there are none.
+    /// Returns the local BGP role. Roles do not apply to sessions within one AS.
     pub(super) fn role(&self) -> Option<Role> {
         self.role.filter(|_| self.remote_as != self.local_as)
     }
 }
 
 impl Session {
-    /// Compares what the peer says of itself with what is known, and settles which connection stays.
+    /// Validates the peer's OPEN against the configuration, resolves a connection collision, and moves to OpenConfirm.
     pub(super) fn agree(&mut self, id: ConnectionId, peer: Open, now: Moment) -> Result<(), Notification> {
         let wrong = |subcode| Notification::new(Notification::OPEN, subcode);
         if peer.asn != self.config.remote_as {
-            // BIRD shows its operator the number that it finds in the message.
+            // Include the AS number in the NOTIFICATION, because BIRD shows it to its operator.
             let asn = peer.asn.to_be_bytes();
             return Err(Notification::with(Notification::OPEN, Notification::WRONG_AS, asn));
         }
@@ -43,7 +43,7 @@ impl Session {
         if peer.capabilities.spoken().is_disjoint(&self.config.families) {
             return Err(wrong(NO_COMMON_FAMILY));
         }
-        // A peer need not say its role.
+        // A peer is not required to announce its role.
         let role = self.config.role().map(|role| BTreeSet::from([role.counterpart() as u8]));
         if role.is_some_and(|role| !peer.capabilities.roles.is_empty() && peer.capabilities.roles != role) {
             return Err(wrong(Notification::WRONG_ROLE));
@@ -62,8 +62,9 @@ impl Session {
         Ok(())
     }
 
-    /// Whether a message has to wait: it is the OPEN on a connection that loses as soon as there is one on another. If it were
-    /// answered, the peer might be established on this one by then, and refuse the other: both would be gone.
+    /// Returns true if processing of a message must be delayed. This applies to an OPEN on a connection that will lose the
+    /// collision as soon as the OPEN arrives on another connection. If this side answered it, the peer might establish the
+    /// session on the losing connection and refuse the other one, and both connections would be closed.
     pub(super) fn yields(&mut self, id: ConnectionId, frame: &Frame<'_>, now: Moment) -> bool {
         let Some(&Connection { is_ours, state: State::OpenSent, yields_until, .. }) =
             self.connections.get(&id)
@@ -82,12 +83,14 @@ impl Session {
         yields
     }
 
-    /// Of two connections the one stays that the side with the higher identifier has made (RFC 6286: or with the higher AS).
+    /// Returns true if the locally initiated connection wins a collision. The winner is the connection opened by the side with
+    /// the higher BGP identifier or, if the identifiers are equal, the higher AS number (RFC 6286).
     fn keeps_ours(&self, peer: &Open) -> bool {
         (self.config.router_id, self.config.local_as) > (peer.router_id, peer.asn)
     }
 
-    /// Whether a connection stays whose peer has just named itself; ends the others that do not.
+    /// Resolves collisions for a connection that has just received the peer's OPEN, and closes the connections that lose to it.
+    /// Returns true if this connection is kept.
     fn wins(&mut self, id: ConnectionId, peer: &Open, now: Moment) -> bool {
         let Some(&Connection { is_ours, is_anew, .. }) = self.connections.get(&id) else { return false };
         let rivals: Vec<(ConnectionId, State, bool)> = self
@@ -98,8 +101,8 @@ impl Session {
             .collect();
         for (rival, state, rival_is_ours) in rivals {
             if state == State::Established {
-                // A peer that connects again has restarted, if it said that it does so gracefully
-                // (RFC 4724, section 5). A connection that is as old as the session has only lost the race.
+                // If the peer supports graceful restart, a new connection means that it has restarted (RFC 4724, section 5). A
+                // connection opened before the session was established has simply lost the race.
                 if !is_anew || self.agreed(rival).is_none() {
                     return false;
                 }
@@ -115,15 +118,16 @@ impl Session {
         true
     }
 
-    /// How the peer restarts, if both sides keep each other's routes meanwhile.
+    /// Returns the peer's graceful restart capability, if both sides keep each other's routes during a restart.
     pub(super) fn agreed(&self, id: ConnectionId) -> Option<&GracefulRestart> {
         let connection = self.connections.get(&id)?;
         let restart = connection.peer.as_ref()?.capabilities.graceful_restart.as_ref()?;
         (connection.is_graceful && !restart.families.is_empty()).then_some(restart)
     }
 
-    /// Whether the peer keeps this side's routes when a NOTIFICATION ends the session. A peer that loses its own routes when it
-    /// restarts may do so, too: it names no family, as FRR does by default.
+    /// Returns true if the peer keeps this side's routes when a NOTIFICATION ends the session. This can also hold for a peer
+    /// that lists no address family in its graceful restart capability because it loses its own routes on a restart, which is
+    /// FRR's default.
     pub(super) fn survives_notifications(&self, id: ConnectionId) -> bool {
         let Some(connection) = self.connections.get(&id) else { return false };
         let peer = connection.peer.as_ref().and_then(|peer| peer.capabilities.graceful_restart.as_ref());
@@ -132,7 +136,7 @@ impl Session {
 
     pub(super) fn decoding(&self, id: ConnectionId) -> Decoding {
         let capabilities = self.connections.get(&id).and_then(|it| Some(&it.peer.as_ref()?.capabilities));
-        // This side takes several paths in all families that it exchanges.
+        // This side accepts multiple paths (ADD-PATH) in all configured address families.
         let has_path_ids = |family| {
             self.config.families.contains(&family)
                 && capabilities.is_some_and(|peer| peer.sends_paths.contains(&family))
@@ -146,7 +150,8 @@ impl Session {
         }
     }
 
-    /// Says why this side ends a connection, with both AS numbers if they differ, or the role that the peer has to have.
+    /// Returns the error text for a connection that this side closes. It includes both AS numbers if they differ, or the role
+    /// that the peer must have.
     pub(super) fn own_reason(&self, reason: &Notification) -> String {
         match (reason.code, reason.subcode, reason.data.as_slice()) {
             (Notification::OPEN, Notification::WRONG_AS, [a, b, c, d]) => {
@@ -161,7 +166,7 @@ impl Session {
         }
     }
 
-    /// Says why the peer has ended a connection, with the AS number or the role that it does not accept.
+    /// Returns the error text for a connection that the peer closed. It includes the AS number or role that the peer rejects.
     pub(super) fn reason_of_peer(&self, reason: &Notification) -> String {
         let words = format!("the peer ended the session: {reason}");
         match (reason.code, reason.subcode) {
@@ -173,7 +178,7 @@ impl Session {
         }
     }
 
-    /// Says which role the peer has to have. A peer may also insist that this side has one.
+    /// Returns a text that names the role the peer must have. Without a local role, the text says that the peer requires one.
     fn wanted_role(&self) -> String {
         match self.config.role() {
             Some(role) => {

@@ -1,4 +1,4 @@
-//! What a session takes in, asks for and reports.
+//! The inputs, outputs and states of a BGP session.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -12,100 +12,100 @@ use crate::refresh::Refresh;
 use crate::role::Role;
 use crate::update::{Decoding, Update};
 
-/// A connection, numbered by whoever has its socket.
+/// Identifies a TCP connection. The code that owns the sockets assigns the numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId(pub u64);
 
-/// What happened to a session's connections.
+/// An event on one of a session's connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SessionInput<'a> {
-    /// The connection that was asked for is there.
+    /// The requested outgoing connection is open.
     Connected(ConnectionId),
-    /// The connection that was asked for could not be made, for this reason.
+    /// The requested outgoing connection failed for the given reason.
     NotConnected(&'a str),
     /// The peer has connected.
     Accepted(ConnectionId),
-    /// The peer has sent this.
+    /// Bytes received from the peer.
     Received(ConnectionId, &'a [u8]),
     /// The peer has closed the connection, or it broke.
     Closed(ConnectionId),
 }
 
-/// What a session asks for, and reports.
+/// An action that a session requests, or an event that it reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SessionOutput {
     /// Connect to the peer.
     Connect,
-    /// Send this.
+    /// Send these bytes on the connection.
     Send(ConnectionId, Vec<u8>),
-    /// Close the connection when everything is sent.
+    /// Close the connection after all pending bytes are sent.
     Close(ConnectionId),
     /// The session is established.
     Up(Negotiated),
-    /// The peer's routes change.
+    /// The peer announced or withdrew routes.
     Update(Update),
-    /// The peer wants all routes of a family again, or announces its own again.
+    /// A ROUTE-REFRESH message: the peer requests all routes of a family, or marks the start or end of resending its own.
     Refresh(Refresh, Family),
     /// The session has ended.
     Down(Down),
 }
 
-/// What both sides have agreed on.
+/// The session parameters that both sides negotiated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Negotiated {
     /// The connection that the session uses.
     pub connection: ConnectionId,
     /// The peer's BGP identifier.
     pub router_id: Ipv4Addr,
-    /// The families that both exchange.
+    /// The address families that both sides exchange.
     pub families: BTreeSet<Family>,
-    /// What the peer's AS is to this one, if that is known (RFC 9234).
+    /// The peer's role relative to the local AS, if known (RFC 9234).
     pub role: Option<Role>,
-    /// How messages are read and written.
+    /// The options for decoding and encoding UPDATE messages.
     pub decoding: Decoding,
-    /// How the peer restarts, if both sides keep routes meanwhile.
+    /// The peer's graceful restart capability, if both sides keep each other's routes during a restart.
     pub restart: Option<GracefulRestart>,
-    /// The peer says when it has announced all its routes. Many do that without restarting gracefully themselves
-    /// (RFC 4724, section 3).
+    /// True if the peer sends End-of-RIB after announcing all its routes. Many routers do so even if they do not restart
+    /// gracefully themselves (RFC 4724, section 3).
     pub says_end: bool,
-    /// Both sides mark where they begin and end to announce all routes again.
+    /// True if both sides mark the start and end of a route refresh (enhanced route refresh, RFC 7313).
     pub refresh_marks: bool,
 }
 
 impl Negotiated {
-    /// Whether routes of the peer's last session stay until it has announced all again, as it has gone on forwarding.
-    /// `is_renewed`: only this side has ended that session.
+    /// Returns true if the peer kept forwarding, so that the routes of its previous session are kept until it has announced all
+    /// its routes again. `is_renewed` means that this side ended that session to apply new settings.
     pub(crate) fn keeps_routes(&self, family: Family, is_renewed: bool) -> bool {
         let restart = self.restart.as_ref();
         if is_renewed && !restart.is_some_and(|restart| restart.is_restarted) {
             return self.says_end && self.families.contains(&family);
         }
-        // What a restarted peer does not name is gone (RFC 4724, section 4.2).
+        // Routes of a family that a restarted peer does not list as preserved are removed (RFC 4724, section 4.2).
         restart.is_some_and(|restart| restart.families.contains(&(family, true)))
     }
 }
 
-/// Why a session has ended.
+/// Details about the end of a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Down {
-    /// For people.
+    /// A human-readable explanation.
     pub reason: String,
-    /// How long the peer's routes stay in use, as it may only have restarted.
+    /// How long the peer's routes stay in use, because the peer may only be restarting. `None` removes them at once.
     pub keeps_routes: Option<Duration>,
 }
 
 /// The states of RFC 4271, section 8.2.2.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum State {
-    /// It waits before it tries again.
+    /// Waiting before the next connection attempt.
     Idle,
-    /// It tries to connect.
+    /// Connecting to the peer.
     Connect,
-    /// It waits for the peer to connect.
+    /// Waiting for the peer to connect.
     Active,
-    /// It waits for the peer's OPEN.
+    /// Waiting for the peer's OPEN.
     OpenSent,
-    /// It waits for the peer to agree.
+    /// Waiting for the KEEPALIVE with which the peer accepts this side's OPEN.
     OpenConfirm,
     /// Routes are exchanged.
     Established,

@@ -1,4 +1,4 @@
-//! What the speaker announces to its peers.
+//! Announcement of the speaker's own and learned routes to its peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,8 +14,8 @@ use crate::session::Negotiated;
 use crate::update::{encode_updates, end_of_rib};
 
 impl Speaker {
-    /// Tells peers what changed for them of these prefixes: of own ones all peers, of learned ones those that get them. Among
-    /// many nodes these are few.
+    /// Sends updates for changed prefixes. The speaker's own prefixes go to all peers. Learned prefixes go only to peers with
+    /// [`Export::All`], which are few even in a large cluster.
     pub(super) fn announce(&mut self, prefixes: &BTreeSet<Cidr>, kind: Export) {
         let gets = |peer: &Peer| kind == Export::Own || peer.config.advertise == Export::All;
         let concerned = self.peers.iter().filter(|(_, peer)| gets(peer)).map(|(address, _)| *address);
@@ -27,13 +27,13 @@ impl Speaker {
     }
 
     pub(super) fn announce_all(&mut self, peer: &mut Peer, family: Family) {
-        // Also what it was told of and is gone.
+        // Include previously advertised prefixes, so that those that no longer exist are withdrawn.
         let all = self.own.keys().chain(self.table.prefixes()).chain(peer.advertised.keys());
         let all: BTreeSet<Cidr> = all.filter(|prefix| prefix.family() == family).copied().collect();
         self.announce_to(peer, all.iter());
     }
 
-    /// Sends End-of-RIB to a peer, as it has got all routes.
+    /// Sends End-of-RIB to a peer, to signal that all routes have been announced.
     pub(super) fn announce_end(&mut self, peer: &mut Peer) {
         peer.lacks_end = false;
         let Some((negotiated, _)) = &peer.up else { return };
@@ -75,8 +75,8 @@ impl Speaker {
         self.pass_on(peer);
     }
 
-    /// What a peer is told of a prefix; None if it gets no route to it from here. The peer is taken out of
-    /// `self.peers`.
+    /// Returns the attributes to announce to a peer for a prefix, or `None` if the prefix is not exported to it. The caller has
+    /// removed the peer from `self.peers`.
     fn exported(&self, peer: &Peer, negotiated: &Negotiated, prefix: &Cidr) -> Option<Attributes> {
         let is_internal = negotiated.decoding.is_internal;
         let own = self.own.get(prefix);
@@ -108,7 +108,7 @@ impl Speaker {
             operation.apply(&mut attributes);
         }
         if is_internal {
-            // Internal peers may heed the preference only, and not the community (RFC 8326, section 4).
+            // Internal peers may honor only LOCAL_PREF and ignore the GRACEFUL_SHUTDOWN community (RFC 8326, section 4).
             let preference = if attributes.has_to_yield() { 0 } else { attributes.preference() };
             attributes.local_pref = Some(preference);
         } else {
@@ -122,7 +122,7 @@ impl Speaker {
         Some(attributes)
     }
 
-    /// Returns the best learned route to a prefix, if BGP and the peer's settings let it pass.
+    /// Returns the best learned route to a prefix, if BGP's rules and the peer's settings allow announcing it to the peer.
     fn passed_on(&self, peer: &Peer, negotiated: &Negotiated, prefix: &Cidr) -> Option<Attributes> {
         if peer.config.advertise == Export::Own {
             return None;
@@ -130,15 +130,16 @@ impl Speaker {
         let is_internal = negotiated.decoding.is_internal;
         let best = self.table.best(prefix)?.best;
         let source = self.table.facts(best.peer)?;
-        // The peer itself is not among them now: it does not get its own routes back.
+        // The receiving peer is not in `self.peers` at this point, so it does not get its own routes back.
         let from = self.peers.get(&source.address)?;
         let mut attributes = (*best.attributes).clone();
         if is_internal && source.is_internal {
-            // Internal peers tell each other themselves (RFC 4271, section 9.2.1), clients do not (RFC 4456, section 6).
+            // Internal peers exchange routes directly (RFC 4271, section 9.2.1). Only routes from or to clients are reflected
+            // (RFC 4456, section 6).
             if !from.config.is_client && !peer.config.is_client {
                 return None;
             }
-            // The router that the route comes from would only ignore it.
+            // Do not send a route back to its originator, which would ignore it.
             if *attributes.originator.get_or_insert(source.router_id) == negotiated.router_id {
                 return None;
             }
@@ -154,14 +155,14 @@ impl Speaker {
         } else if prefix.family() != Family::of(attributes.next_hop) && !negotiated.decoding.ipv4_by_ipv6 {
             return None;
         }
-        // The peer may be on another link (RFC 2545, section 3).
+        // Remove the link-local next hop, because the peer may be on another link (RFC 2545, section 3).
         if !attributes.next_hop.is_unspecified() {
             attributes.next_hop_on_link = None;
         }
         Some(attributes)
     }
 
-    /// Where a peer sends packets for this speaker's routes of a family.
+    /// Returns the local address to announce as the next hop for routes of an address family.
     fn next_hop(&self, family: Family, negotiated: &Negotiated) -> Option<IpAddr> {
         let addresses = &self.config.addresses;
         let of = |family| addresses.iter().copied().find(|address| Family::of(*address) == family);

@@ -1,4 +1,4 @@
-//! What a speaker and its peers are configured with.
+//! Configuration of a speaker and its peers.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -11,83 +11,86 @@ use crate::filter::Filter;
 use crate::password::Password;
 use crate::role::Role;
 
-/// What a speaker says of itself to everybody.
+/// The settings of a speaker that apply to all its sessions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SpeakerConfig {
-    /// The number of its AS.
+    /// The local AS number.
     pub asn: Asn,
-    /// Its BGP identifier: an IPv4 address that nobody else in the AS has.
+    /// The BGP identifier: an IPv4 address that is unique within the AS.
     pub router_id: Ipv4Addr,
-    /// Names the cluster whose clients it reflects routes for (RFC 4456): `router_id`, or a number that several reflectors of
-    /// the same clients share.
+    /// The route reflector cluster ID (RFC 4456): either `router_id`, or a value shared by several reflectors of the same
+    /// clients.
     pub cluster_id: Ipv4Addr,
-    /// Where packets for it go, by family. Routes of a family that it has no address of are not announced.
+    /// The local addresses to announce as next hops. Routes of a family without such an address are not announced.
     pub addresses: BTreeSet<IpAddr>,
-    /// After how many seconds without a message a session ends.
+    /// The hold time: a session ends after this many seconds without a message.
     pub hold_time: u16,
-    /// For how many seconds peers keep its routes while it restarts; 0 for not at all.
+    /// Number of seconds for which peers keep the speaker's routes while it restarts. 0 disables graceful restart.
     pub restart_time: u16,
 }
 
-/// A router to exchange routes with.
+/// The settings for one BGP peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerConfig {
-    /// The number of its AS.
+    /// The peer's AS number.
     pub asn: Asn,
-    /// What the speaker's AS is to the peer's, if that is another one (RFC 9234). The peer may name its own role; with one
-    /// that does not fit there is no session.
+    /// The role of the local AS relative to an external peer (RFC 9234). If the peer announces a role that does not match, the
+    /// session is refused.
     pub role: Option<Role>,
-    /// It connects, and the speaker waits.
+    /// If true, the speaker never connects, and waits for the peer to connect.
     pub is_passive: bool,
     /// The families of the routes to exchange.
     pub families: BTreeSet<Family>,
-    /// For how many seconds it keeps the speaker's routes while that restarts; as long as other peers if None. OPEN tells it, so
-    /// that a new time counts from the next session on.
+    /// Number of seconds for which this peer keeps the speaker's routes during a restart. `None` uses the speaker's setting.
+    /// The value is sent in OPEN, so a change takes effect with the next session.
     pub restart_time: Option<u16>,
-    /// The most prefixes that it may announce, each with 16 paths on average. With one more its session ends.
+    /// Maximum number of prefixes that the peer may announce, with up to 16 paths each on average. Exceeding it ends the
+    /// session.
     pub max_prefixes: usize,
     /// The password with which both sides sign their packets.
     pub password: Option<Password>,
-    /// Its packets are dropped if they have crossed more links than this (RFC 5082).
+    /// Maximum number of hops to the peer. Packets that have traveled further are dropped (RFC 5082).
     pub ttl_security: Option<NonZeroU8>,
-    /// How often the speaker's own AS may be in the AS path of its routes before they count as loops.
+    /// How many times the local AS may appear in the AS path of the peer's routes before they count as loops.
     pub allowed_own_as: usize,
-    /// Which routes it gets.
+    /// Selects the routes that are announced to the peer.
     pub advertise: Export,
-    /// The speaker is its route reflector (RFC 4456). Internal peers that are no clients need [`Export::All`], too, to get the
-    /// clients' routes. External peers cannot be clients.
+    /// True if the peer is a route reflector client of this speaker (RFC 4456). Internal peers that are not clients also need
+    /// [`Export::All`] to receive the clients' routes. External peers cannot be clients.
     pub is_client: bool,
-    /// Where it sends packets for routes that the speaker has learned.
+    /// Selects the next hop of learned routes that are announced to the peer.
     pub next_hop: NextHopMode,
-    /// Filters the routes that it announces.
+    /// Filters for routes received from the peer.
     pub import: Vec<Filter>,
-    /// Filters the routes that it gets. The speaker heeds NO_EXPORT and NO_ADVERTISE before that: if a filter adds one, it is
-    /// meant for the peer.
+    /// Filters for routes announced to the peer. The speaker honors NO_EXPORT and NO_ADVERTISE before it applies them, so if a
+    /// filter adds one of these communities, it affects only the peer.
     pub export: Vec<Filter>,
 }
 
-/// Which routes a peer gets.
+/// Selects the routes that are announced to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Export {
-    /// Those that the speaker announces itself.
+    /// Only the speaker's own prefixes.
     Own,
-    /// Those and the ones that it has learned, as far as BGP lets them pass.
+    /// The speaker's own prefixes, and the learned routes that BGP's rules allow it to pass on.
     All,
 }
 
-/// Selects the next hop of learned routes that are passed on. That of the speaker's own prefixes is always the speaker.
+/// Selects the next hop of learned routes that are passed on. The speaker's own prefixes always have the speaker as next hop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NextHopMode {
-    /// Internal peers get the learned next hop, external ones the speaker (RFC 4271, section 5.1.3).
+    /// Keep the learned next hop for internal peers, and use the speaker's address for external peers (RFC 4271, section
+    /// 5.1.3).
     Auto,
-    /// All get the speaker.
+    /// Use the speaker's address for all peers.
     Own,
-    /// All get the learned next hop.
+    /// Keep the learned next hop for all peers.
     Keep,
 }
 
 impl PeerConfig {
-    /// Configures a peer that exchanges routes of both families and gets the speaker's own ones.
+    /// Returns the default settings: both address families are exchanged, and the peer receives only the speaker's own
+    /// prefixes.
     pub fn new(asn: Asn, max_prefixes: usize) -> PeerConfig {
         PeerConfig {
             asn,
@@ -107,9 +110,9 @@ impl PeerConfig {
         }
     }
 
-    /// Whether a session can go on with this configuration instead of another one.
+    /// Returns true if changing from `other` to this configuration does not require a new session.
     pub(crate) fn keeps_session(&self, other: &PeerConfig) -> bool {
-        // Without `..`, so that the compiler asks on which side a new setting belongs.
+        // No `..` in this pattern, so that adding a field forces a decision on whether changing it restarts the session.
         let PeerConfig {
             asn,
             role,

@@ -1,4 +1,4 @@
-//! What the speaker does when BFD fails with a peer, and when it is up again.
+//! The speaker's reactions to a peer's BFD session going down or coming up.
 
 use std::net::IpAddr;
 
@@ -8,8 +8,8 @@ use crate::bfd::Failure;
 use crate::notification::Cease;
 
 impl Speaker {
-    /// Connects at once to a peer that can be reached again, unless there is a session. The peer notices at the same moment,
-    /// so the one with the higher address waits to be called.
+    /// Connects to a peer that has become reachable again, unless a session exists. The peer detects this at the same moment,
+    /// so the side with the higher address first waits for the other to connect.
     pub fn connect(&mut self, address: IpAddr, now: Moment) {
         let Some(mut peer) = self.peers.remove(&address) else { return };
         peer.session.connect(now + self.wait_for_call(address));
@@ -19,15 +19,14 @@ impl Speaker {
         self.settle(now);
     }
 
-    /// Ends the session with a peer that can no longer be reached, and removes its routes. The session begins again by
-    /// itself.
+    /// Ends the session with an unreachable peer, and removes its routes. The speaker keeps trying to reconnect.
     pub fn lose(&mut self, address: IpAddr, failure: Failure, now: Moment) {
         let Some(mut peer) = self.peers.remove(&address) else { return };
         if peer.up.is_some() {
             peer.session.reset(Cease::BfdDown, now);
             self.take_session_outputs(address, &mut peer, now);
         } else if failure == Failure::Kernel {
-            // It was taken to restart, but its machine is gone.
+            // The peer was assumed to be restarting, but its whole machine is down.
             self.table.remove_peer(peer.id);
             peer.stale_until = None;
         }

@@ -1,4 +1,4 @@
-//! Routes that are announced again, to a peer or by it.
+//! Route refresh: sending all routes to a peer again, or receiving them again.
 
 use std::time::Duration;
 
@@ -8,15 +8,15 @@ use super::{Peer, Speaker};
 use crate::Moment;
 use crate::refresh::Refresh;
 
-/// How long a peer may take to announce all its routes again. After that, those that it has not announced are gone.
+/// How long a peer may take to announce all its routes again. After that, the routes that are still stale are removed.
 pub(super) const REFRESH_TIME: Duration = Duration::from_secs(300);
 
 impl Speaker {
     pub(super) fn refresh(&mut self, peer: &mut Peer, kind: Refresh, family: Family, now: Moment) {
         match kind {
             Refresh::Request => self.announce_anew(peer, family),
-            // Until End-of-RIB the peer's paths may be of before its restart. Those have an end of their own (RFC 7313,
-            // section 4).
+            // Ignore refresh markers until End-of-RIB. Stale paths may date from before the peer's restart, and End-of-RIB
+            // removes those (RFC 7313, section 4).
             _ if peer.awaited.contains(&family) => {}
             Refresh::Begin => {
                 self.table.expect_again(peer.id, family);
@@ -26,9 +26,9 @@ impl Speaker {
         }
     }
 
-    /// Announces all routes of a family to a peer that has them.
+    /// Sends all routes of a family to a peer again, including those that it already has.
     fn announce_anew(&mut self, peer: &mut Peer, family: Family) {
-        // The marks come after End-of-RIB, here as well.
+        // This side also sends refresh markers only after its End-of-RIB.
         let has_marks = peer.up.as_ref().is_some_and(|(agreed, _)| agreed.refresh_marks) && !peer.lacks_end;
         if has_marks {
             peer.session.send(Refresh::Begin.encode(family));

@@ -1,4 +1,4 @@
-//! What new settings change: some sessions go on with them, others begin again.
+//! Applies changes to the peer configuration, and restarts sessions where necessary.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,9 +12,9 @@ use crate::notification::Cease;
 use crate::path::PeerId;
 
 impl Speaker {
-    /// Replaces the peers, of which there can be 65,535. A session begins again if its AS number, role, families, password, loop
-    /// detection or TTL security changed, or who connects. Routes stay meanwhile. Other settings apply at once, but for the restart time,
-    /// which counts from the next session on.
+    /// Replaces the set of peers (at most 65,535). A session restarts if its AS number, role, families, password, loop
+    /// detection, TTL security or passive mode changed, and its routes are kept during the restart. Other settings apply at
+    /// once, except for the restart time, which applies from the next session.
     pub fn set_peers(&mut self, peers: &BTreeMap<IpAddr, PeerConfig>, now: Moment) {
         let ended = |(address, peer): (&IpAddr, &Peer)| {
             let goes_on = peers.get(address).is_some_and(|config| config.keeps_session(&peer.config));
@@ -59,8 +59,8 @@ impl Speaker {
         self.tick(now);
     }
 
-    /// Returns the prefixes that would have another route with these settings of the peers, each with that route. Peers are
-    /// assumed to go on announcing the same, and new ones to announce nothing.
+    /// Returns the prefixes whose route would change under the given peer settings, each with its new route. Assumes that
+    /// existing peers keep announcing the same routes, and that new peers announce none.
     pub fn plan(&self, peers: &BTreeMap<IpAddr, PeerConfig>) -> Vec<(Cidr, LearnedRoute)> {
         let is_changed = |(address, peer): &(&IpAddr, &Peer)| {
             peers.get(*address).is_none_or(|config| config.import != peer.config.import)
@@ -98,17 +98,18 @@ impl Speaker {
         self.peers.insert(address, peer);
     }
 
-    /// The next number that no peer has; None if there are as many peers as numbers.
+    /// Returns the next unused peer ID, or `None` if all IDs are in use.
     fn free_id(&self) -> Option<PeerId> {
         let mut ids = (1..=u16::MAX).map(|step| PeerId(self.last_id.0.wrapping_add(step)));
         ids.find(|id| self.peers.values().all(|peer| peer.id != *id))
     }
 
-    /// Begins the session with a router again. The router goes on forwarding, so that its routes stay for as long as it keeps
-    /// those of this side: it may get its new password later.
+    /// Restarts the session with a peer to apply new settings. The peer keeps forwarding, so its routes are kept for as long as
+    /// it keeps this side's. This covers, for example, a peer that gets its new password later.
     fn renew_session(&mut self, address: IpAddr, peer: &mut Peer, config: &PeerConfig, now: Moment) {
         let restart_time = Duration::from_secs(peer.session.config().restart_time.into());
-        // Without a reason: a router that gets one removes this side's routes, unless it knows RFC 8538. BIRD 2 does not.
+        // Send no NOTIFICATION: a router that receives one removes this side's routes, unless it implements RFC 8538. BIRD 2
+        // does not.
         peer.session.stop(None);
         self.take_session_outputs(address, peer, now);
         if peer.up.is_some() {

@@ -1,4 +1,4 @@
-//! Writing UPDATE messages.
+//! Encoding of UPDATE messages.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use crate::message::{HEADER, MAX_MESSAGE, Message, afi};
 use crate::prefix;
 use crate::wire::{byte, two_bytes};
 
-/// Writes messages, each as long as it may be, that withdraw prefixes and announce others. A message has one kind of
-/// routes only (RFC 7606, section 5.1).
+/// Encodes UPDATE messages that withdraw and announce the given prefixes, filling each message up to the maximum length. Each
+/// message contains only one kind of routes (RFC 7606, section 5.1).
 pub fn encode_updates(
     withdrawn: &[Cidr],
     announced: &[(Arc<Attributes>, Vec<Cidr>)],
@@ -21,7 +21,8 @@ pub fn encode_updates(
     let mut messages = Vec::new();
     for family in Family::ALL {
         let gone: Vec<&Cidr> = withdrawn.iter().filter(|prefix| prefix.family() == family).collect();
-        // Type, flags, length, family.
+        // Leave room for the two length fields (4 bytes), and for the type, flags, length and family of MP_UNREACH_NLRI (7
+        // bytes).
         let room = MAX_MESSAGE - HEADER - 4 - 7;
         for part in parts(&gone, room) {
             messages.extend(match family {
@@ -63,7 +64,7 @@ pub fn encode_updates(
     messages
 }
 
-/// Says that all routes of a family were announced (RFC 4724, section 2).
+/// Encodes End-of-RIB, which signals that all routes of a family have been announced (RFC 4724, section 2).
 pub(crate) fn end_of_rib(family: Family) -> Vec<u8> {
     match family {
         Family::Ipv4 => message(&[], &[], &[]),
@@ -71,7 +72,8 @@ pub(crate) fn end_of_rib(family: Family) -> Vec<u8> {
     }
 }
 
-/// Cuts prefixes into parts of so many bytes at most. Attributes that leave no room for a prefix cannot be told.
+/// Encodes prefixes into chunks of at most `room` bytes. A prefix that is larger than `room`, because the attributes are too
+/// long, is left out.
 fn parts(prefixes: &[&Cidr], room: usize) -> Vec<Vec<u8>> {
     let mut parts: Vec<Vec<u8>> = Vec::new();
     for prefix in prefixes.iter().filter(|prefix| prefix::size(prefix) <= room) {

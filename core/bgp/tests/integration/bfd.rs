@@ -1,4 +1,4 @@
-//! BFD between two systems in memory, under a clock of data.
+//! Tests of BFD between two in-memory systems, with a simulated clock.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -9,21 +9,21 @@ use proptest::prelude::*;
 use tartan_bgp::bfd::{Failure, Monitor, MonitorOutput, Packet, State, Timing, Watch};
 
 const INTERVAL: Duration = Duration::from_millis(200);
-/// Three packets are missing.
+/// The time after which three packets have been missed.
 const DETECTION_TIME: Duration = Duration::from_millis(600);
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Two systems with the link between them.
 struct Link {
     ends: [Monitor; 2],
-    /// Whether what each end sends arrives.
+    /// For each end, whether the packets that it sends arrive.
     carries: [bool; 2],
     /// Whether the kernel of each end runs.
     answers: [bool; 2],
-    /// How many packets each end has sent, and the last one.
+    /// Number of packets that each end has sent. `last` holds the most recent one.
     sent: [usize; 2],
     last: [Option<Packet>; 2],
-    /// What the monitors have reported: each with its end.
+    /// The events that the monitors have reported, each with the index of its end.
     events: Vec<(usize, MonitorOutput)>,
     now: Duration,
 }
@@ -59,7 +59,7 @@ impl Link {
         }
     }
 
-    /// A link on which both ends are up, and what they reported of it is forgotten.
+    /// Returns a link on which both ends are up, with the list of events cleared.
     fn up(asks_kernel: bool) -> Link {
         let mut link = Link::new(asks_kernel);
         link.run(SECOND);
@@ -70,7 +70,7 @@ impl Link {
         link
     }
 
-    /// Lets everything happen for so long.
+    /// Runs the simulation for the given duration.
     fn run(&mut self, time: Duration) {
         let until = self.now + time;
         loop {
@@ -140,7 +140,7 @@ fn packets_are_slow_until_both_sides_are_up() {
     link.run(10 * SECOND);
     assert!(link.sent.iter().all(|sent| (50..=67).contains(sent)), "{:?}", link.sent);
     let is_settled = |last: &Option<Packet>| last.is_some_and(|last| !last.poll && last.min_send == INTERVAL);
-    assert!(link.last.iter().all(is_settled), "the new pace is confirmed: {:?}", link.last);
+    assert!(link.last.iter().all(is_settled), "the new interval is confirmed: {:?}", link.last);
 }
 
 #[test]
@@ -168,7 +168,7 @@ fn silence_is_noticed_by_both_sides_and_so_is_its_end() {
     assert_eq!(link.states(), [State::Up; 2]);
 }
 
-/// The side that still hears the other one is told, and does not come up again until it is heard, too.
+/// The end that still receives packets is notified by the other end, and stays down until its own packets arrive again.
 #[test]
 fn a_link_that_carries_one_way_is_down_for_both() {
     let mut link = Link::up(false);
@@ -214,7 +214,7 @@ fn a_node_whose_kernel_answers_has_not_failed() {
     link.carries = [false; 2];
     link.run(20 * SECOND);
     link.assert_uneventful([State::Down; 2]);
-    // It goes on being asked.
+    // The peer's kernel is still being probed, so its failure is detected.
     link.answers[1] = false;
     link.run(Duration::from_millis(1300));
     assert_eq!(link.events, [failed(0, Failure::Kernel)]);
@@ -241,7 +241,7 @@ fn only_sessions_with_other_timing_begin_again() {
     assert_eq!((link.states(), link.last[0].unwrap().min_send), ([State::Up; 2], INTERVAL / 2));
 }
 
-/// Not every router can tell the end of a session from a failure.
+/// Some routers cannot distinguish a deliberate end of the BFD session from a failure.
 #[test]
 fn a_router_that_is_not_watched_any_more_notices_nothing_until_it_is_no_peer() {
     let mut link = Link::up(false);
@@ -265,7 +265,7 @@ fn a_failure_of_a_router_that_is_not_watched_any_more_is_not_reported() {
     assert_eq!(link.ends[0].deadline(), None, "the session has ended");
 }
 
-/// Between nodes no session is left that neither side wants.
+/// Between two nodes, the session must end at once, or both could keep alive a session that neither needs.
 #[test]
 fn a_session_with_a_node_ends_with_its_watch() {
     let mut link = Link::up(true);
@@ -274,7 +274,7 @@ fn a_session_with_a_node_ends_with_its_watch() {
 }
 
 proptest! {
-    /// Whatever comes: at most one answer, and no deadline that has passed, which would keep the caller busy.
+    /// Any input causes at most one reply, and never a deadline in the past, which would make the caller spin.
     #[test]
     fn any_datagrams_may_come(
         datagrams in prop::collection::vec((any::<[u8; 24]>(), any::<bool>(), 0_u32..3, 0_u64..2000), 0..60),
@@ -286,7 +286,7 @@ proptest! {
         for (mut datagram, is_plausible, to, pause) in datagrams {
             if is_plausible {
                 (datagram[0], datagram[1], datagram[3]) = (0x20, datagram[1] & 0xf2, 24);
-                // Of this session, of none yet, or of another one: sessions are numbered from 2.
+                // Set Your Discriminator to this session (2), to none (0), or to another session (4).
                 datagram[8..12].copy_from_slice(&(to * 2).to_be_bytes());
             }
             monitor.take_outputs();

@@ -1,4 +1,4 @@
-//! BGP and BFD in memory, under a clock of data.
+//! In-memory tests of BGP and BFD, with a simulated clock.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -1,8 +1,8 @@
-//! Sessions with real routers: fed to a speaker again, what each of them sent results in the same output.
+//! Replays sessions recorded with real routers, and compares the speaker's output with snapshots.
 //!
-//! `cargo test -p tartan-io-bgp --test routers record -- --ignored` writes the recordings to `tests/recorded`, and
-//! `cargo xtask bless` accepts their output. A line has the milliseconds since the speaker began, the number of a connection,
-//! and what the router did: connect from an address, send a message (its type, and what stands behind the header), or close.
+//! `cargo test -p tartan-io-bgp --test routers record -- --ignored` writes the recordings to `tests/recorded`, and `cargo xtask
+//! bless` updates the snapshots. Each line has the milliseconds since the speaker started, a connection ID, and the router's
+//! action: connecting from an address, sending a message (its type and body), or closing the connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -16,7 +16,7 @@ use tartan_model::{Cidr, Family};
 const TYPES: [Message; 5] =
     [Message::Open, Message::Update, Message::Notification, Message::Keepalive, Message::RouteRefresh];
 
-/// A speaker with the text of what it took in and gave back.
+/// A speaker, and a transcript of its inputs and outputs.
 struct Replay {
     speaker: Speaker,
     text: String,
@@ -60,7 +60,7 @@ fn assert_same(name: &str) {
     insta::assert_snapshot!(name, replay.text);
 }
 
-/// As the recorder has it: a session of each family with a router of AS 65002, which connects.
+/// Returns a speaker configured as in the recorder: one passive session for each address family, with a router in AS 65002.
 fn speaker() -> Speaker {
     let router_id = Ipv4Addr::new(10, 9, 0, 1);
     let addresses: [IpAddr; 2] = ["10.9.0.1", "fd09::1"].map(|address| address.parse().unwrap());
@@ -85,7 +85,7 @@ fn speaker() -> Speaker {
 }
 
 impl Replay {
-    /// Takes a line of a recording in. `peers` has the peer behind each connection.
+    /// Replays one line of a recording. `peers` maps each connection to its peer's address.
     fn take_line(&mut self, line: &str, peers: &mut BTreeMap<ConnectionId, IpAddr>) {
         let words: Vec<&str> = line.split(' ').collect();
         let [time, connection, what, rest @ ..] = words.as_slice() else { panic!("not a step: {line}") };
@@ -106,14 +106,14 @@ impl Replay {
             }
             (name, body) => {
                 let message = TYPES.into_iter().find(|message| format!("{message:?}") == name);
-                let bytes = message.expect("a type of message").encode(&bytes(body.concat().as_str()));
+                let bytes = message.expect("a known message type").encode(&bytes(body.concat().as_str()));
                 self.speaker.handle(peers[&connection], SessionInput::Received(connection, &bytes), now);
             }
         }
         self.tell(line);
     }
 
-    /// Writes what the speaker asks for and reports, below its cause.
+    /// Appends `cause` to the transcript, followed by the speaker's pending outputs.
     fn tell(&mut self, cause: &str) {
         writeln!(self.text, "{cause}").unwrap();
         for output in self.speaker.take_outputs() {

@@ -1,4 +1,4 @@
-//! Filters between speakers.
+//! Tests of import and export filters.
 
 use std::collections::BTreeMap;
 
@@ -9,13 +9,13 @@ use super::net::{Net, address, cidr, peer};
 
 const PREFIX: &str = "10.1.0.0/24";
 
-/// Filters that let only IPv6 routes pass.
+/// Returns filters that accept only IPv6 routes.
 fn without_ipv4() -> Vec<Filter> {
     let cidr = Some((CidrOperator::In, "0.0.0.0/0".parse().unwrap()));
     vec![Filter { rules: vec![Rule { cidr, ..Rule::new(Action::Reject) }] }]
 }
 
-/// Filters that change all routes.
+/// Returns filters that accept all routes and apply the given operations to them.
 fn changes(operations: &[Operation]) -> Vec<Filter> {
     vec![Filter { rules: vec![Rule { operations: operations.to_vec(), ..Rule::new(Action::Accept) }] }]
 }

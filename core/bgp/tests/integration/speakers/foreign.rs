@@ -1,4 +1,4 @@
-//! Routers in a confederation, and routers that offer only other kinds of routes.
+//! Tests with routers that are in a confederation, or that offer only unsupported address families.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +11,7 @@ const CONNECTION: ConnectionId = ConnectionId(1);
 const IPV4_UNICAST: [u8; 4] = [0, 1, 0, 1];
 const EVPN: [u8; 4] = [0, 25, 0, 70];
 
-/// Returns a speaker of AS 65001 that a router has greeted with one multiprotocol capability.
+/// Returns a speaker in AS 65001 that has received a router's OPEN, with one multiprotocol capability, and a KEEPALIVE.
 fn greeted(router_as: u16, family: [u8; 4]) -> Speaker {
     let mut speaker = Speaker::new(config(65001, 1), false, 1);
     let passive = PeerConfig { is_passive: true, ..peer(router_as.into()) };

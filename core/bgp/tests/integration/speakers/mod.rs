@@ -1,4 +1,4 @@
-//! Speakers that talk to each other in memory, under a clock of data.
+//! Tests of speakers that are connected in memory, with a simulated clock.
 
 mod filters;
 mod foreign;
@@ -35,7 +35,7 @@ fn routes_of_both_families_are_exchanged() {
         assert_eq!(net.next_hops(2, "fd01::/64"), [ipv6(1)]);
         net.announce(1, &["fd01::/64"]);
         assert_eq!(net.next_hops(2, "10.1.0.0/24"), [] as [IpAddr; 0]);
-        // It stays up by keepalives alone.
+        // Keepalives alone keep the session up.
         net.run(Duration::from_secs(60));
         assert_eq!(net.states(), BTreeSet::from([State::Established]));
     }
@@ -43,13 +43,13 @@ fn routes_of_both_families_are_exchanged() {
 
 #[test]
 fn routes_pass_an_as_and_do_not_come_back() {
-    // 1 - 2 - 3 - 1, each an AS of its own.
+    // A triangle of speakers 1, 2 and 3, each in its own AS.
     let mut net = Net::new(&[65001, 65002, 65003], &[(1, 2), (2, 3), (1, 3)]);
     net.announce(1, &["10.1.0.0/24"]);
     assert_eq!(net.next_hops(3, "10.1.0.0/24"), [address(1)]);
     net.cut.insert((address(1), address(3)));
     net.run(Duration::from_secs(300));
-    assert_eq!(net.next_hops(3, "10.1.0.0/24"), [address(2)], "by the other AS");
+    assert_eq!(net.next_hops(3, "10.1.0.0/24"), [address(2)], "through the other AS");
     assert_eq!(net.next_hops(1, "10.1.0.0/24"), [] as [IpAddr; 0]);
 }
 
@@ -77,7 +77,7 @@ fn a_new_password_takes_a_new_connection_and_other_settings_do_not() {
     assert_eq!([limited, lasting, signed].map(set), [2, 2, 0]);
 }
 
-/// People write it on one side first. Until the other side has it, there is no session.
+/// Users set a new password on one side first. The session is down until the other side has it too.
 #[test]
 fn a_new_password_costs_no_route() {
     let mut net = Net::new(&[64512, 64512], &[(1, 2)]);
@@ -110,7 +110,7 @@ fn a_wrong_as_number_that_is_corrected_costs_no_route() {
     }
 }
 
-/// By default BIRD and FRR keep the routes of others that restart, and say nothing of restarts of their own.
+/// By default, BIRD and FRR keep the routes of restarting peers, but do not offer graceful restart for their own routes.
 #[test]
 fn a_new_setting_costs_no_route_of_a_router_that_does_not_restart_gracefully() {
     let [before, after] = [1, 2].map(ConnectionId);
@@ -125,7 +125,7 @@ fn a_new_setting_costs_no_route_of_a_router_that_does_not_restart_gracefully() {
     speaker.take_outputs();
     let config = PeerConfig { is_passive: true, ttl_security: Some(std::num::NonZeroU8::MIN), ..peer(65002) };
     speaker.set_peers(&BTreeMap::from([(address(2), config)]), Duration::ZERO);
-    // With a NOTIFICATION the router would remove this side's routes.
+    // No NOTIFICATION is sent, because it would make the router remove this side's routes.
     assert_eq!(speaker.take_outputs(), [Output::Close(before)]);
     assert_eq!(known_after(&mut speaker, SessionInput::Accepted(after)), all);
     assert_eq!(known_after(&mut speaker, SessionInput::Received(after, &greeting(&[]))), all);
@@ -133,7 +133,7 @@ fn a_new_setting_costs_no_route_of_a_router_that_does_not_restart_gracefully() {
     assert_eq!(known_after(&mut speaker, SessionInput::Received(after, &routes)), all[..1]);
 }
 
-/// Where both call at one moment, each may refuse the connection that the other one keeps.
+/// If both sides connect at the same moment, each may refuse the connection that the other one keeps.
 #[test]
 fn the_speaker_with_the_higher_address_waits_to_be_called() {
     for (own, other, is_first) in [(1, 2, true), (2, 1, false)] {
@@ -161,7 +161,7 @@ fn communities_keep_routes_inside() {
     assert_eq!(net.next_hops(2, "10.2.0.0/24"), [] as [IpAddr; 0]);
 }
 
-/// RFC 8326: 1 is about to leave, 2 leads to one of its prefixes, too, and 4 is of its AS.
+/// RFC 8326: speaker 1 is shutting down gracefully, 2 also announces one of its prefixes, and 4 is in the same AS as 1.
 #[test]
 fn a_route_that_is_about_to_go_is_used_only_where_there_is_no_other() {
     let mut net = Net::new(&[65001, 65002, 65003, 65001], &[(1, 3), (2, 3), (1, 4)]);
@@ -185,7 +185,7 @@ fn own_prefixes_have_communities_of_both_kinds() {
     assert!(communities.iter().all(|community| attributes.has(*community)), "{attributes:?}");
 }
 
-/// A route of AS 65001 that 2 passes on to an internal peer, 3, and to an external one, 4.
+/// Speaker 2 passes a route from AS 65001 on to an internal peer (3) and to an external peer (4).
 #[test]
 fn a_learned_next_hop_is_kept_as_configured() {
     let mut net = Net::new(&[65001, 65002, 65002, 65003], &[(1, 2), (2, 3), (2, 4)]);
@@ -200,7 +200,7 @@ fn a_learned_next_hop_is_kept_as_configured() {
     }
 }
 
-/// RFC 4724, both ways of losing a peer: it went without a word, or said goodbye.
+/// RFC 4724: a peer either closes the connection silently, or sends a NOTIFICATION first.
 #[test]
 fn a_restarting_peer_keeps_its_routes_and_a_leaving_one_does_not() {
     let mut net = Net::new(&[64512, 64512], &[(1, 2)]);
@@ -210,7 +210,7 @@ fn a_restarting_peer_keeps_its_routes_and_a_leaving_one_does_not() {
     net.run(Duration::from_secs(100));
     assert_eq!(net.next_hops(2, "10.1.0.0/24"), [address(1)]);
     net.run(Duration::from_secs(30));
-    assert_eq!(net.next_hops(2, "10.1.0.0/24"), [] as [IpAddr; 0], "its time is over");
+    assert_eq!(net.next_hops(2, "10.1.0.0/24"), [] as [IpAddr; 0], "the restart time has expired");
     let mut net = Net::new(&[64512, 64512], &[(1, 2)]);
     net.announce(1, &["10.1.0.0/24"]);
     let now = net.now;
@@ -223,7 +223,7 @@ fn a_restarting_peer_keeps_its_routes_and_a_leaving_one_does_not() {
 fn a_peer_may_keep_routes_for_a_time_of_its_own() {
     let mut net = Net::new(&[64512, 64512], &[(1, 2)]);
     net.configure(1, 2, |peer| peer.restart_time = Some(10));
-    // The next session begins with it.
+    // The new restart time takes effect with the next session.
     net.restart(&[(1, config(64512, 1))]);
     net.announce(1, &["10.1.0.0/24"]);
     let now = net.now;
@@ -243,7 +243,7 @@ fn a_peer_that_cannot_be_reached_loses_its_routes_at_once_and_comes_back_at_once
     net.speaker(2).lose(address(1), Failure::Bfd, now);
     net.run(Duration::ZERO);
     assert_eq!(net.next_hops(2, "10.1.0.0/24"), [] as [IpAddr; 0]);
-    // By now attempts are half a minute apart.
+    // After this time, connection attempts are 30 seconds apart.
     net.run(Duration::from_secs(200));
     net.cut.clear();
     let now = net.now;
@@ -271,7 +271,7 @@ fn the_routes_of_a_restarting_peer_go_only_with_its_kernel() {
 fn a_speaker_knows_when_it_has_heard_everything() {
     let net = Net::new(&[64512, 64512, 64512], &[(1, 2)]);
     assert_eq!(net.settled.len(), 3, "all peers answer, or there are none");
-    // A peer that is dead is waited for as long as a restart may take.
+    // The speaker waits for an unreachable peer until the restart time expires.
     let mut net = Net::new(&[64512], &[]);
     let begin = net.now;
     let mut speaker = Speaker::new(config(64512, 1), true, 1);
@@ -317,7 +317,7 @@ fn a_peer_that_cannot_be_reached_has_a_reason() {
     speaker.handle(address(2), SessionInput::NotConnected("no route"), Duration::ZERO);
     let error = |speaker: &Speaker| speaker.peers().next().unwrap().last_error.unwrap();
     assert_eq!(error(&speaker), "no route");
-    // The next attempt begins within a second, and gets no answer for ten.
+    // The next attempt starts within one second, and times out after ten.
     speaker.tick(Duration::from_secs(1));
     speaker.tick(Duration::from_secs(11));
     assert_eq!(error(&speaker), NO_ANSWER);
@@ -338,7 +338,7 @@ fn a_wrong_as_is_told_to_both_sides() {
     assert_eq!(errors.collect::<Vec<_>>(), expected);
 }
 
-/// BIRD closes all connections without a word for a minute or more after an error.
+/// After an error, BIRD closes all connections without a NOTIFICATION for a minute or more.
 #[test]
 fn a_reason_stays_until_there_is_a_better_one() {
     const WRONG_AS: [u8; 2] = [2, 2];
@@ -371,7 +371,8 @@ fn session() -> Session {
     Session::new(config, false, 1, Duration::ZERO)
 }
 
-/// How AS 65002 begins a session: it restarts gracefully with these families, and keeps this side's routes past notifications.
+/// Returns the OPEN and KEEPALIVE of a peer in AS 65002. The peer supports graceful restart for the given families, and keeps
+/// this side's routes even after a NOTIFICATION.
 fn greeting(families: &[Family]) -> Vec<u8> {
     let families = families.iter().map(|family| (*family, true)).collect();
     let capabilities = Capabilities {
@@ -408,7 +409,8 @@ fn a_session_gives_way_only_to_a_peer_that_restarts_gracefully() {
     }
 }
 
-/// RFC 8538: the second peer would lose its own routes if it restarted, as FRR does by default, and yet keeps those of others.
+/// RFC 8538: the second peer lists no families, as FRR does by default. It would lose its own routes on a restart, but it still
+/// keeps those of its peers.
 #[test]
 fn who_leaves_ends_its_routes_also_at_peers_that_keep_them_past_notifications() {
     const CEASE_AND_HARD_RESET: [u8; 2] = [6, 9];
@@ -427,8 +429,8 @@ fn who_leaves_ends_its_routes_also_at_peers_that_keep_them_past_notifications() 
     }
 }
 
-/// Both sides connect at one moment, and the peer has the higher identifier: it must not take the connection of this side for
-/// established while its own may stay.
+/// Both sides connect at the same moment, and the peer has the higher identifier. The peer must not establish the session on
+/// this side's connection while its own connection may still win.
 #[test]
 fn a_connection_that_would_lose_waits_for_the_other() {
     let [ours, theirs] = [1, 2].map(ConnectionId);
@@ -454,8 +456,8 @@ fn a_connection_that_would_lose_waits_for_the_other() {
     }
 }
 
-/// A restarted speaker to which AS 65002 has connected. That is as BIRD and FRR are by default: it does not restart
-/// gracefully, but tells the end of its routes. It names no family, which means IPv4.
+/// Returns a restarted speaker with an established session to AS 65002. Like BIRD and FRR by default, that peer does not
+/// restart gracefully but sends End-of-RIB. It lists no address family, which implies IPv4.
 fn greeted(id: ConnectionId) -> Speaker {
     let mut speaker = Speaker::new(config(65001, 1), true, 1);
     let config = PeerConfig { is_passive: true, ..peer(65002) };
@@ -466,7 +468,7 @@ fn greeted(id: ConnectionId) -> Speaker {
     speaker
 }
 
-/// What that peer says to announce prefixes.
+/// Returns the UPDATE messages with which the peer in AS 65002 announces prefixes.
 fn announce(next_hop: IpAddr, prefixes: &[&str]) -> Vec<u8> {
     let as_path = vec![Segment::Sequence(vec![65002])];
     let attributes = Attributes { as_path, ..Attributes::own(next_hop) };
@@ -497,8 +499,7 @@ fn routes_of_a_family_that_was_not_agreed_on_are_ignored() {
 }
 
 proptest! {
-    /// Whatever comes, whole messages or not: an answer, or the end of the connection, and never more than was asked
-    /// for.
+    /// Arbitrary input, split at arbitrary points, causes no panic and closes the connection at most once.
     #[test]
     fn a_session_survives_any_bytes(
         bodies in prop::collection::vec((1_u8..6, prop::collection::vec(any::<u8>(), 0..60)), 0..8),

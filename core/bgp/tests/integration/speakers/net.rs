@@ -1,4 +1,4 @@
-//! Speakers in memory, and the connections between them.
+//! A simulated network of speakers and their connections.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, Ipv4Addr};
@@ -13,18 +13,18 @@ use tartan_model::Cidr;
 /// Speakers by their addresses, and the connections between them.
 pub(crate) struct Net {
     pub(crate) speakers: BTreeMap<IpAddr, Speaker>,
-    /// Each connection with its two ends: who has it, and who is behind it.
+    /// The connection ends by ID, each with its owner's address, the remote address and the ID of the remote end.
     pub(crate) ends: BTreeMap<ConnectionId, (IpAddr, IpAddr, ConnectionId)>,
     pub(crate) next: u64,
     pub(crate) now: Duration,
-    /// How each is configured for its peers.
+    /// Each speaker's peer configuration.
     peers: BTreeMap<IpAddr, BTreeMap<IpAddr, PeerConfig>>,
     pub(crate) routes: BTreeMap<IpAddr, BTreeMap<Cidr, BTreeSet<IpAddr>>>,
-    /// The prefixes that speakers had no route to any more, if only for a moment.
+    /// The speakers and prefixes for which a route was removed at some point, even briefly.
     pub(crate) lost: BTreeSet<(IpAddr, Cidr)>,
-    /// When each knew all that its peers announce.
+    /// The time at which each speaker reported initial convergence.
     pub(crate) settled: BTreeMap<IpAddr, Duration>,
-    /// Addresses between which nothing passes.
+    /// Pairs of addresses between which all traffic is dropped.
     pub(crate) cut: BTreeSet<(IpAddr, IpAddr)>,
 }
 
@@ -56,7 +56,7 @@ pub(crate) fn peer(asn: u32) -> PeerConfig {
 }
 
 impl Net {
-    /// Speakers 1, 2, 3 … of these ASes, each with these peers.
+    /// Creates speakers 1, 2, 3 … with the given AS numbers. Each pair in `links` is configured as peers.
     pub(crate) fn new(asns: &[u32], links: &[(u8, u8)]) -> Net {
         let mut net = Net {
             speakers: BTreeMap::new(),
@@ -88,7 +88,7 @@ impl Net {
         net
     }
 
-    /// Starts speakers again, as after a crash that their routes in the kernel survived. They have no own prefixes then.
+    /// Restarts speakers as after a crash that left their routes in the kernel. The new speakers have no prefixes of their own.
     pub(crate) fn restart(&mut self, speakers: &[(u8, SpeakerConfig)]) {
         let now = self.now;
         for (number, _) in speakers {
@@ -103,7 +103,7 @@ impl Net {
         self.run(Duration::ZERO);
     }
 
-    /// Changes how a speaker is configured for one of its peers.
+    /// Changes the settings that speaker `number` has for its peer `other`.
     pub(crate) fn configure(&mut self, number: u8, other: u8, change: impl FnOnce(&mut PeerConfig)) {
         let peers = self.peers.get_mut(&address(number)).unwrap();
         change(peers.get_mut(&address(other)).unwrap());
@@ -120,7 +120,7 @@ impl Net {
         self.run(Duration::ZERO);
     }
 
-    /// Lets everything happen until nothing does, for so long.
+    /// Runs the simulation for the given duration.
     pub(crate) fn run(&mut self, time: Duration) {
         let until = self.now + time;
         loop {
@@ -147,7 +147,7 @@ impl Net {
                 Output::Connect(to) => {
                     let is_cut = self.cut.contains(&(from, to)) || self.cut.contains(&(to, from));
                     if is_cut || !self.speakers.contains_key(&to) {
-                        let refused = SessionInput::NotConnected("nobody is there");
+                        let refused = SessionInput::NotConnected("the peer is unreachable");
                         self.speakers.get_mut(&from).unwrap().handle(to, refused, now);
                         continue;
                     }

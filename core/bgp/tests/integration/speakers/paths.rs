@@ -1,4 +1,4 @@
-//! Several paths of one peer to a prefix (RFC 7911).
+//! Tests of ADD-PATH, with which one peer announces several paths to a prefix (RFC 7911).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -11,10 +11,10 @@ use tartan_model::Family;
 
 use super::net::{address, cidr, config, peer};
 
-/// 10.2.0.0/24 as messages have it.
+/// The wire encoding of 10.2.0.0/24.
 const PREFIX: [u8; 4] = [24, 10, 2, 0];
 
-/// Announces a path by this router, with its identifier.
+/// Returns an UPDATE that announces a path with the given identifier and the next hop 10.9.0.`router`.
 fn announce(path_id: u8, router: u8) -> Vec<u8> {
     let attributes = [0x40, 1, 1, 0, 0x40, 2, 6, 2, 1, 0, 0, 0xfd, 0xea, 0x40, 3, 4, 10, 9, 0, router];
     Message::Update.encode(&[&[0, 0, 0, 20], attributes.as_slice(), &[0, 0, 0, path_id], &PREFIX].concat())

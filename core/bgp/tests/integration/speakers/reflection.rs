@@ -1,4 +1,4 @@
-//! Route reflectors, and the loops that they have to avoid (RFC 4456).
+//! Tests of route reflection and its loop prevention (RFC 4456).
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -21,7 +21,7 @@ fn clients_of_a_reflector_reach_each_other() {
     let mut net = Net::new(&[ASN; 4], &[(1, 2), (1, 3), (1, 4)]);
     net.announce(2, &[PREFIX, "fd01::/64"]);
     assert_eq!(net.next_hops(3, PREFIX), [] as [IpAddr; 0]);
-    // From now on, with the same sessions.
+    // Enabling reflection takes effect without new sessions.
     set_clients(&mut net, 1, &[2, 3, 4]);
     for other in [3, 4] {
         assert_eq!(net.next_hops(other, PREFIX), [address(2)]);
@@ -35,7 +35,7 @@ fn clients_of_a_reflector_reach_each_other() {
     assert_eq!(net.next_hops(3, PREFIX), [] as [IpAddr; 0]);
 }
 
-/// 2 is a client, 3 and 4 are not.
+/// Speaker 2 is a client of reflector 1, and speakers 3 and 4 are not.
 #[test]
 fn only_clients_get_the_routes_of_peers_that_are_none() {
     let mut net = Net::new(&[ASN; 4], &[(1, 2), (1, 3), (1, 4)]);
@@ -47,7 +47,7 @@ fn only_clients_get_the_routes_of_peers_that_are_none() {
     assert_eq!(known, [[0, 1], [1, 0], [1, 0]]);
 }
 
-/// 1 and 2 reflect for 3, 4 and 5. They get the clients' routes from the clients only, not from each other.
+/// Speakers 1 and 2 are reflectors for 3, 4 and 5. They accept the clients' routes only from the clients, not from each other.
 #[test]
 fn a_cluster_may_have_two_reflectors() {
     let mut net = Net::new(&[ASN; 5], &[(1, 2), (1, 3), (1, 4), (1, 5), (2, 3), (2, 4), (2, 5)]);
@@ -66,7 +66,7 @@ fn a_cluster_may_have_two_reflectors() {
     assert_eq!(net.next_hops(4, PREFIX), [address(3)]);
 }
 
-/// 1, 2 and 3 are reflectors and clients of each other, 4 only has a session with 1.
+/// Speakers 1, 2 and 3 are reflectors and clients of each other. Speaker 4 peers only with 1.
 #[test]
 fn a_withdrawn_route_does_not_circle_between_reflectors() {
     let mut net = Net::new(&[ASN; 4], &[(1, 2), (2, 3), (3, 1), (1, 4)]);
@@ -80,7 +80,7 @@ fn a_withdrawn_route_does_not_circle_between_reflectors() {
     assert!(next_hops(&net).iter().all(Vec::is_empty));
 }
 
-/// RFC 4724, section 4.1: End-of-RIB would end the route to 3, which the reflector has not learned again yet.
+/// RFC 4724, section 4.1: an early End-of-RIB would remove the route to speaker 3, which the reflector has not yet relearned.
 #[test]
 fn clients_keep_their_routes_until_a_restarted_reflector_knows_them() {
     for is_back in [true, false] {
@@ -99,7 +99,7 @@ fn clients_keep_their_routes_until_a_restarted_reflector_knows_them() {
     }
 }
 
-/// Both would wait two minutes for the other's End-of-RIB.
+/// Otherwise, each reflector would wait two minutes for the other's End-of-RIB.
 #[test]
 fn reflectors_that_restart_together_do_not_wait_for_each_other() {
     let mut net = Net::new(&[ASN; 2], &[(1, 2)]);

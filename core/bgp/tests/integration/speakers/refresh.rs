@@ -1,4 +1,4 @@
-//! Routes that are announced again (RFC 2918, RFC 7313).
+//! Tests of route refresh (RFC 2918, RFC 7313).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,7 +22,7 @@ fn end_of_rib() -> Vec<u8> {
     Message::Update.encode(&[0; 4])
 }
 
-/// Returns the prefixes that are known after these bytes.
+/// Passes bytes from the peer to the speaker, and returns the prefixes that are then in its table.
 fn hear(speaker: &mut Speaker, bytes: &[u8]) -> Vec<String> {
     speaker.handle(address(2), SessionInput::Received(ID, bytes), Duration::ZERO);
     speaker.table().prefixes().map(ToString::to_string).collect()

@@ -1,4 +1,4 @@
-//! Roles of ASes to each other, and the routes that must not pass between them (RFC 9234).
+//! Tests of BGP roles and route leak prevention (RFC 9234).
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ use super::net::{Net, address, cidr};
 
 const PREFIX: &str = "10.1.0.0/24";
 
-/// Sets what speakers are to others, each with the other one, and waits for the new sessions.
+/// Applies each (speaker, peer, speaker's role) triple, and waits for the sessions to restart.
 fn set_roles(net: &mut Net, roles: &[(u8, u8, Role)]) {
     for (number, other, role) in roles {
         net.configure(*number, *other, |peer| peer.role = Some(*role));
@@ -28,7 +28,7 @@ fn routes_of_a_provider_reach_customers_only() {
     assert_eq!(net.attributes(4, 2, PREFIX).unwrap().only_to_customer, Some(65001));
 }
 
-/// AS 65002 knows nothing of roles, and passes on to one provider what it has from the other.
+/// AS 65002 has no roles configured, so it leaks one provider's routes to the other.
 #[test]
 fn a_leaked_route_is_shown_and_not_used() {
     let mut net = Net::new(&[65001, 65002, 65003], &[(1, 2), (2, 3)]);
@@ -46,7 +46,7 @@ fn there_is_no_session_between_roles_that_do_not_match() {
     let mut net = Net::new(&[65001, 65002], &[(1, 2)]);
     let is_up = |net: &Net| net.states() == BTreeSet::from([State::Established]);
     set_roles(&mut net, &[(1, 2, Role::Customer)]);
-    assert!(is_up(&net), "the other side names none");
+    assert!(is_up(&net), "the other side has no role");
     set_roles(&mut net, &[(2, 1, Role::Customer)]);
     assert!(!is_up(&net));
     for speaker in net.speakers.values() {

@@ -1,11 +1,11 @@
-//! Earlier builds, which `cargo xtask releases` puts into a cache.
+//! Locates earlier builds of Tartan, which `cargo xtask releases` stores in a cache.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use tempfile::TempDir;
 
-/// The cache, below the home directory.
+/// The cache directory, relative to the home directory.
 const CACHE: &str = ".cache/tartan-releases";
 
 /// Returns the directory with the programs of release 0.1.0. If they were not built, prints that the test is skipped.

@@ -1,5 +1,5 @@
-//! Machines with Docker or podman, made of namespaces on Debian's files: the package is installed, and they share a wire and
-//! a store.
+//! Test machines that run Docker or podman. Each machine is a set of namespaces on a Debian root file system, with the Tartan
+//! package installed. The machines share a link and a store.
 
 mod resolver;
 
@@ -17,14 +17,14 @@ use tempfile::TempDir;
 use crate::package::{PACKAGE, pack};
 use crate::{Lock, Run, holds_within, lock, programs};
 
-/// How long programs may take to start, and the agent to learn what they did.
+/// Maximum time for a program to start, or for the agent to notice a change.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How long Docker may take to start: it waits for plugins that are away.
+/// Maximum time for Docker to start. It is long because Docker waits for plugins that are down.
 const DOCKER: Duration = Duration::from_secs(120);
-/// How often is looked.
+/// Interval between checks while waiting for a condition.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// The network, as people would apply it.
+/// The ClusterNetwork manifest, as a user would apply it.
 const NETWORK: &str = "\
 apiVersion: tartan.dev/v1alpha1
 kind: ClusterNetwork
@@ -33,7 +33,8 @@ spec:
   preset: canal
   pools: [{cidr: 10.244.0.0/16}, {cidr: \"fd00:10:244::/56\"}]
 ";
-/// An image without a registry. Nobody answers questions about other names than Tartan's.
+/// Script that prepares a machine: it builds the files of a busybox image, so that no registry is needed, and installs the
+/// package. It configures no upstream DNS server, so only Tartan's names resolve.
 const PREPARE: &str = "\
 echo 'nameserver 127.0.0.1' >/etc/resolv.conf
 mkdir -p /image/bin /image/dev /image/etc /image/proc /image/run /image/sys /image/tmp
@@ -42,7 +43,7 @@ for each in cat httpd ip nc nslookup ping sh sleep timeout true wget; do ln -s b
 dpkg -i /site/PACKAGE
 echo 'interface = \"eth0\"' >/etc/tartan/tartand.toml
 ";
-/// podman without systemd, and within limits that it cannot raise.
+/// Script that starts podman's API service without systemd. It sets low ulimits, because podman cannot raise them here.
 const PODMAN: &str = "\
 printf '[containers]\\ndefault_ulimits = [\"nofile=1024:1024\", \"nproc=1024:1024\"]\\n[engine]\\ncgroup_manager = \"cgroupfs\"\\n\
 events_logger = \"file\"\\n' >/etc/containers/containers.conf.d/lab.conf
@@ -51,29 +52,27 @@ cd /root
 nohup podman system service --time=0 unix:///run/podman/podman.sock >podman.log 2>&1 &
 ";
 
-/// What runs containers.
+/// A container engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Engine {
     /// Docker, with its daemon.
     Docker,
-    /// podman, with its API.
+    /// podman, with its API service.
     Podman,
 }
 
-/// Two or three machines, `n1` and so on, each with the network `tartan`.
+/// Two or three machines, named `n1`, `n2` and `n3`. Each has the container network `tartan`.
 pub struct Site<const N: usize = 2> {
-    /// The machines.
     pub hosts: [Host; N],
     _switch: Option<Machine>,
     _folder: TempDir,
     _lock: Lock,
 }
 
-/// One of the machines.
+/// One machine of a [`Site`].
 pub struct Host {
-    /// Its name.
     pub name: &'static str,
-    /// What runs its containers.
+    /// The container engine that the machine runs.
     pub engine: Engine,
     machine: Machine,
 }
@@ -88,7 +87,8 @@ impl fmt::Display for Engine {
 }
 
 impl Site {
-    /// Sets up the machines as the documentation says. None if the cache lacks the release: the test counts as skipped.
+    /// Sets up the machines as the documentation describes. Returns `None` if the Debian release is not in the cache; the test
+    /// then counts as skipped.
     #[track_caller]
     pub fn set_up(release: Release, engine: Engine, attachment: &str) -> Option<Site> {
         let site = Site::install(release, engine)?;
@@ -99,7 +99,7 @@ impl Site {
         site.hosts[0]
             .wait_for(&format!("tartan apply -f - <<'END'\n{NETWORK}  attachment: {attachment}\nEND"));
         for host in &site.hosts {
-            // A machine that does not know the network yet would make one.
+            // Wait for the network first: otherwise `tartan init` would create a new one.
             host.wait_for("tartan get clusternetwork default");
             host.run("tartan init");
             host.start_with_image();
@@ -109,8 +109,8 @@ impl Site {
 }
 
 impl<const N: usize> Site<N> {
-    /// Sets up the machines as a mesh with the preset `weave` and both address families. Their resolver runs on `n2`, and knows the
-    /// name `outside.example`.
+    /// Sets up the machines as a dual-stack mesh with the preset `weave`. Their upstream DNS resolver runs on `n2` and resolves
+    /// the name `outside.example`.
     #[track_caller]
     pub fn set_up_mesh(release: Release, engine: Engine) -> Option<Site<N>> {
         let site = Site::install(release, engine)?;
@@ -167,7 +167,7 @@ impl<const N: usize> Site<N> {
 }
 
 impl Host {
-    /// Returns its address on the link between the machines.
+    /// Returns the host's address on the link between the machines.
     pub fn address(&self, family: Family) -> IpAddr {
         let last: u8 = self.name[1..].parse().expect("a number");
         match family {
@@ -189,19 +189,19 @@ impl Host {
         run.stdout
     }
 
-    /// The JSON of a command of Tartan's, whatever its exit code is.
+    /// Runs a `tartan` command and returns its JSON output, ignoring the exit code.
     #[track_caller]
     pub fn ask(&self, words: &str) -> Value {
         self.attempt(&format!("tartan {words} -o json")).json()
     }
 
-    /// Waits until a script succeeds, which it must in time.
+    /// Repeats a script until it succeeds. Panics if the default timeout expires.
     #[track_caller]
     pub fn wait_for(&self, script: &str) {
         self.wait_within(PATIENCE, script);
     }
 
-    /// Waits until a script succeeds, which it must within this time.
+    /// Repeats a script until it succeeds. Panics if the given timeout expires.
     #[track_caller]
     pub fn wait_within(&self, patience: Duration, script: &str) {
         let begin = Instant::now();
@@ -215,7 +215,7 @@ impl Host {
         }
     }
 
-    /// The ends of the logs of all daemons.
+    /// Returns the last 30 lines of each daemon's log.
     pub fn logs(&self) -> String {
         self.attempt("cd /root; for each in *.log; do echo \"--- $each\"; tail -n 30 $each; done").stdout
     }
@@ -227,13 +227,13 @@ impl Host {
         self.wait_for("tartan get clusternetwork");
     }
 
-    /// Ends the agent by a signal, and waits for that.
+    /// Sends a signal to the agent, and waits until the agent exits.
     #[track_caller]
     pub fn end_agent(&self, signal: &str) {
         self.end("/run/agent.pid", signal);
     }
 
-    /// Starts Docker's daemon with options, or podman's API, and waits until it answers.
+    /// Starts the Docker daemon with `options`, or podman's API service, and waits until it answers.
     #[track_caller]
     pub fn start_engine(&self, options: &str) {
         match self.engine {
@@ -251,12 +251,12 @@ impl Host {
         self.run(&format!("tar -C /image -c . | {} import - bb", self.engine));
     }
 
-    /// Returns its network namespace, as a file.
+    /// Returns the path of the host's network namespace.
     pub fn netns(&self) -> std::path::PathBuf {
         self.machine.path("/proc/1/ns/net")
     }
 
-    /// Ends Docker's daemon by a signal, and waits for that.
+    /// Sends a signal to the Docker daemon, and waits until the daemon exits.
     #[track_caller]
     pub fn end_docker(&self, signal: &str) {
         self.end("/run/docker.pid", signal);
@@ -270,21 +270,21 @@ impl Host {
         ));
     }
 
-    /// Starts a container that answers with its name, in the network `tartan`, with its name as the label `app`.
+    /// Starts a container in the network `tartan`, with the label `app=NAME`. The container serves its name over HTTP.
     #[track_caller]
     pub fn start(&self, name: &str, options: &str) {
         self.run(&self.command(name, options));
     }
 
-    /// The command that does so.
+    /// Returns the shell command that [`Host::start`] runs to start a container.
     pub fn command(&self, name: &str, options: &str) -> String {
         let server = format!("echo {name} >/index.html; exec httpd -f -h /");
-        // A server that is the first process does not hear of a polite end.
+        // The server runs as PID 1 and therefore ignores SIGTERM, so keep the stop timeout short.
         let usual = format!("--stop-timeout 1 --name {name} -l app={name} --network tartan");
         format!("{} run -d {usual} {options} bb sh -c '{server}'", self.engine)
     }
 
-    /// The addresses of a container, as soon as the agent knows it by its name and has finished its interface.
+    /// Waits until the agent reports the named container as ready, and returns the container's addresses.
     #[track_caller]
     pub fn addresses(&self, name: &str) -> Vec<IpAddr> {
         let (begin, pod) = (Instant::now(), format!("default/{name}"));
@@ -299,7 +299,7 @@ impl Host {
         }
     }
 
-    /// The names and addresses of all containers that the agent has.
+    /// Returns the names and addresses of all containers that the agent manages.
     #[track_caller]
     pub fn endpoints(&self) -> Vec<(String, Vec<IpAddr>)> {
         let rows = self.ask("endpoints");
@@ -307,14 +307,15 @@ impl Host {
         rows.as_array().expect("a list").iter().map(|row| (name(row), addresses(row))).collect()
     }
 
-    /// The names of all containers that run.
+    /// Returns the names of all running containers.
     #[track_caller]
     pub fn running(&self) -> BTreeSet<String> {
         let names = self.run(&format!("{} ps --format '{{{{.Names}}}}'", self.engine));
         names.lines().map(str::to_owned).collect()
     }
 
-    /// The page that a server has for a container, or for this machine itself; None if none comes.
+    /// Fetches the server's index page from the container `from`, or from the host if `from` is `None`. Returns `None` if the
+    /// request fails.
     pub fn page(&self, from: Option<&str>, server: SocketAddr) -> Option<String> {
         let get = format!("wget -qO- http://{server}/");
         let run = match from {
@@ -324,14 +325,15 @@ impl Host {
         (run.code == 0).then(|| run.stdout.trim().to_owned())
     }
 
-    /// Waits until a server answers a container, or this machine itself, with its name, which it must in time.
+    /// Waits until an HTTP request to `server` returns `name`, and panics on timeout. The client is the container `from`, or
+    /// the host if `from` is `None`.
     #[track_caller]
     pub fn assert_reaches(&self, from: Option<&str>, server: SocketAddr, name: &str) {
         let is_reached = holds_within(PATIENCE, || self.page(from, server).as_deref() == Some(name));
         assert!(is_reached, "{from:?} on {} does not reach {name} at {server}\n{}", self.name, self.logs());
     }
 
-    /// Waits until a container is told these addresses for a name, which it must in time.
+    /// Waits until `name` resolves to all of `addresses` in the container `from`. Panics on timeout.
     #[track_caller]
     pub fn assert_finds(&self, from: &str, name: &str, addresses: &[IpAddr]) {
         let mut told = String::new();
@@ -339,7 +341,7 @@ impl Host {
             told = self.attempt(&format!("{} exec {from} timeout 5 nslookup {name}", self.engine)).stdout;
             addresses.iter().all(|address| told.lines().any(|line| line.ends_with(&format!(" {address}"))))
         });
-        assert!(is_found, "{from} on {} is told of {name}: {told}\n{}", self.name, self.logs());
+        assert!(is_found, "{from} on {} got this answer for {name}: {told}\n{}", self.name, self.logs());
     }
 }
 

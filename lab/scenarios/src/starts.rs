@@ -1,4 +1,4 @@
-//! What the start of an agent with thousands of peers takes.
+//! Measures the startup time, CPU time and memory of an agent with thousands of peers.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -7,22 +7,22 @@ use nix::sys::signal::Signal;
 
 use crate::{Lab, figures};
 
-/// How long an agent may be busy after its start.
+/// Maximum time for an agent to become idle after it starts.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How long it is looked at to see whether it is.
+/// Interval over which CPU time is sampled to decide whether the agent is idle.
 const LOOK: Duration = Duration::from_millis(300);
 
-/// What a node's kernel has when its agent starts.
+/// The state of a node's kernel before its agent starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KernelBefore {
-    /// Nothing, as after a reboot.
+    /// The kernel has no state for peers and policies, as after a reboot.
     Empty,
-    /// All that an earlier agent has put there.
+    /// The kernel has everything that the previous agent programmed.
     Complete,
 }
 
 impl KernelBefore {
-    /// Both, in the order in which they are measured.
+    /// All variants, in the order in which they are measured.
     pub const ALL: [KernelBefore; 2] = [KernelBefore::Empty, KernelBefore::Complete];
 }
 
@@ -35,19 +35,19 @@ impl fmt::Display for KernelBefore {
     }
 }
 
-/// What a start took.
+/// The time and resources that one agent start used.
 #[derive(Debug, Clone, Copy)]
 pub struct Start {
-    /// From the start of the process until its work was done.
+    /// Time from the start of the process until its work was done.
     pub time: Duration,
-    /// User and system time of the process until it rested.
+    /// User and system CPU time that the process used until it became idle.
     pub cpu: Duration,
-    /// Its resident memory then, in KiB.
+    /// Resident memory of the idle process, in KiB.
     pub resident_kib: u64,
 }
 
 impl Lab {
-    /// Starts a node's agent again, and measures until it rests. `wait` returns when its work is done.
+    /// Restarts a node's agent, and measures it until it is idle. `wait` must return when the agent's startup work is done.
     #[track_caller]
     pub fn measure_start(&self, node: &str, kernel: KernelBefore, wait: impl FnOnce()) -> Start {
         self.end_agent(node, Signal::SIGKILL);
@@ -63,15 +63,15 @@ impl Lab {
         Start { time, cpu: figures::cpu(pid), resident_kib: figures::resident_kib(pid) }
     }
 
-    /// Asserts that a node's kernel has all that its agent wants, and no more.
+    /// Asserts that a node's kernel matches the agent's desired state exactly.
     #[track_caller]
     pub fn assert_in_sync(&self, node: &str) {
         let plan = self.ask(node, &["plan"]);
         assert_eq!(plan["steps"].as_array().map(Vec::len), Some(0), "{plan}");
     }
 
-    /// Waits until a node's agent only does what it always does: it probes peers, of which a crowd does not answer, and logs
-    /// those that it finds silent. That takes up to a twentieth of a core on some machines.
+    /// Waits until a node's agent is idle, which means that it uses less than 10 % of a core. An idle agent still probes its
+    /// peers and logs those that do not answer, as simulated peers never do. That uses up to 5 % of a core on some machines.
     #[track_caller]
     pub fn wait_until_at_rest(&self, node: &str) {
         let deadline = Instant::now() + PATIENCE;
@@ -82,7 +82,7 @@ impl Lab {
             if now - before < LOOK / 10 {
                 return;
             }
-            assert!(Instant::now() < deadline, "the agent does not rest");
+            assert!(Instant::now() < deadline, "the agent did not become idle");
             before = now;
         }
     }

@@ -1,4 +1,4 @@
-//! Faults by chance: a seed tells a story, always the same, which can be played on a lab.
+//! Random fault sequences that can be run against a lab. The same seed always produces the same sequence.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,16 +10,16 @@ use tartan_netlab::names::LabNode;
 
 use crate::Lab;
 
-/// How many things happen, at least and at most.
+/// Minimum and maximum number of steps in a sequence. More are added if no fault would be active at the end.
 const ACTS: (u64, u64) = (8, 14);
-/// The longest pause before something happens, in milliseconds; and now and then, long enough for neighbors to be given
-/// up (three tries, a second apart).
+/// Maximum pause before a step, in milliseconds. One step in ten uses `LONG_PAUSE` instead, which is long enough for neighbor
+/// resolution to fail (three attempts, one second apart).
 const PAUSE: u64 = 400;
 const LONG_PAUSE: u64 = 4000;
-/// The port of the overlay.
+/// The overlay's UDP port.
 const VXLAN: u16 = 8472;
 
-/// What happens to a lab, in order. At the end at least one fault stands.
+/// A sequence of steps that add and remove faults in a lab. At least one fault is still active at the end.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Story {
     seed: u64,
@@ -33,7 +33,7 @@ enum Act {
 }
 
 impl Story {
-    /// The story of a seed, on nodes `n1` to `n{nodes}`, of which there are two at least.
+    /// Generates the sequence for a seed, on nodes `n1` to `n{nodes}`. `nodes` must be at least 2.
     pub fn new(seed: u64, nodes: u32) -> Story {
         let mut chance = Chance::new(seed);
         let mut standing: Vec<Fault> = Vec::new();
@@ -58,12 +58,13 @@ impl Story {
         Story { seed, acts }
     }
 
-    /// How many faults are put in.
+    /// Returns the number of faults that the sequence adds.
     pub fn faults(&self) -> usize {
         self.acts.iter().filter(|(_, act)| matches!(act, Act::Add(_))).count()
     }
 
-    /// Has it happen on a lab whose pods talk to each other all the while. What stands at the end stays.
+    /// Runs the sequence on a lab while its pods continuously send traffic to each other. Faults that are active at the end are
+    /// left in place.
     #[track_caller]
     pub fn play(&self, lab: &Lab) {
         let over = AtomicBool::new(false);
@@ -103,10 +104,10 @@ fn any_fault(chance: &mut Chance, nodes: u32) -> Fault {
     }
 }
 
-/// As somebody would do it by hand.
+/// Formats the sequence as shell commands that reproduce it.
 impl fmt::Display for Story {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "the story of seed {}:", self.seed)?;
+        writeln!(f, "the fault sequence of seed {}:", self.seed)?;
         for (pause, act) in &self.acts {
             writeln!(f, "  sleep {:.3}; tartan lab {act}", pause.as_secs_f64())?;
         }
@@ -123,17 +124,16 @@ impl fmt::Display for Act {
     }
 }
 
-/// Numbers that a seed decides (SplitMix64, https://prng.di.unimi.it/splitmix64.c).
+/// A seeded pseudorandom number generator (SplitMix64, https://prng.di.unimi.it/splitmix64.c).
 #[derive(Debug, Clone)]
 pub struct Chance(u64);
 
 impl Chance {
-    /// The numbers of a seed.
     pub fn new(seed: u64) -> Chance {
         Chance(seed)
     }
 
-    /// A number below a limit, which is not 0.
+    /// Returns a pseudorandom number less than `limit`, which must not be 0.
     pub fn below(&mut self, limit: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;

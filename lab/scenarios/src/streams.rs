@@ -1,4 +1,4 @@
-//! Streams that tell when the last of them came through.
+//! Continuous test traffic that records when data last arrived.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -10,26 +10,25 @@ use std::time::{Duration, Instant};
 
 use crate::inside;
 
-/// How often something is sent.
+/// Interval between sends.
 const BEAT: Duration = Duration::from_millis(1);
 
-/// What a stream is.
+/// The traffic pattern of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// A TCP connection on which the server sends, and the client only listens.
     Push,
-    /// A TCP connection on which the client asks and the server answers.
+    /// A TCP connection on which the client sends requests and the server responds.
     Ask,
-    /// Datagrams from client to server, which answers none.
+    /// UDP datagrams from the client to the server, without replies.
     OneWay,
 }
 
 impl Kind {
-    /// All of them.
     pub const ALL: [Kind; 3] = [Kind::Push, Kind::Ask, Kind::OneWay];
 }
 
-/// A running stream; it ends with this.
+/// A running stream of test traffic. Dropping it stops the traffic.
 pub struct Stream {
     kind: Kind,
     stop: Arc<AtomicBool>,
@@ -38,7 +37,7 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// Opens it from one namespace to another, at a port of its own.
+    /// Starts a stream from the namespace `from` to `address` in the namespace `to`. Each stream needs its own `port`.
     #[track_caller]
     pub fn start(kind: Kind, from: &Path, to: &Path, address: IpAddr, port: u16) -> Stream {
         let at = SocketAddr::new(address, port);
@@ -53,14 +52,14 @@ impl Stream {
         let threads = match kind {
             Kind::OneWay => {
                 let server = inside(to, || UdpSocket::bind(at)).expect("a socket");
-                server.set_read_timeout(Some(BEAT)).expect("to set, or a lock");
+                server.set_read_timeout(Some(BEAT)).expect("to set the timeout");
                 let any: IpAddr = if target.is_ipv4() { [0u8; 4].into() } else { [0u8; 16].into() };
                 let client = inside(from, || UdpSocket::bind((any, 0))).expect("a socket");
                 let (sends, receives) = (ends.clone(), ends);
                 vec![
                     thread::spawn(move || {
                         while !sends.load(Ordering::Relaxed) {
-                            // What is refused on the way does not arrive.
+                            // Ignore send errors: a rejected datagram simply does not arrive.
                             let _ = client.send_to(b"x", target);
                             thread::sleep(BEAT);
                         }
@@ -68,7 +67,7 @@ impl Stream {
                     thread::spawn(move || {
                         while !receives.load(Ordering::Relaxed) {
                             if server.recv(&mut [0; 8]).is_ok() {
-                                *heard.lock().expect("to set, or a lock") = Some(Instant::now());
+                                *heard.lock().expect("the lock") = Some(Instant::now());
                             }
                         }
                     }),
@@ -80,9 +79,9 @@ impl Stream {
                 let client = client.expect("a connection");
                 let (server, _) = listener.accept().expect("a connection");
                 for end in [&client, &server] {
-                    end.set_nodelay(true).expect("to set, or a lock");
-                    end.set_read_timeout(Some(BEAT)).expect("to set, or a lock");
-                    end.set_nonblocking(true).expect("to set, or a lock");
+                    end.set_nodelay(true).expect("to set the option");
+                    end.set_read_timeout(Some(BEAT)).expect("to set the timeout");
+                    end.set_nonblocking(true).expect("to set the option");
                 }
                 let (writer, reader) = if kind == Kind::Push { (server, client) } else { (client, server) };
                 let answers = kind == Kind::Ask;
@@ -92,17 +91,16 @@ impl Stream {
         Stream { kind, stop, last, threads }
     }
 
-    /// What it is.
     pub fn kind(&self) -> Kind {
         self.kind
     }
 
-    /// When something came through last.
+    /// Returns the time at which data last arrived.
     pub fn last(&self) -> Option<Instant> {
-        *self.last.lock().expect("to set, or a lock")
+        *self.last.lock().expect("the lock")
     }
 
-    /// Whether something comes through from now on.
+    /// Returns true if new data arrives within the next two seconds.
     pub fn lives(&self) -> bool {
         let now = Instant::now();
         crate::holds_within(Duration::from_secs(2), || self.last().is_some_and(|last| last > now))
@@ -118,7 +116,8 @@ impl Drop for Stream {
     }
 }
 
-/// One end writes at each beat, the other reads, and answers if it shall; what the first reads counts then.
+/// Writes to `writer` and reads from `reader` at every interval, until `stop` is set, and records the arrival time in `last`.
+/// If `answers` is true, `reader` replies, and only the arrival of the reply is recorded.
 fn relay(
     mut writer: TcpStream,
     mut reader: TcpStream,
@@ -135,7 +134,7 @@ fn relay(
         }
         let answered = answers && matches!(writer.read(&mut buffer), Ok(length) if length > 0);
         if answered || read && !answers {
-            *last.lock().expect("to set, or a lock") = Some(Instant::now());
+            *last.lock().expect("the lock") = Some(Instant::now());
         }
         thread::sleep(BEAT);
     }

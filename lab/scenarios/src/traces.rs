@@ -1,4 +1,4 @@
-//! What a lab may leave behind, to be compared before and after.
+//! Snapshots of the host's resources, compared before and after a test to detect what a lab leaks.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,12 +8,12 @@ use tartan_kernel::netns;
 
 use crate::run_command;
 
-/// Everything on the machine that a lab could have made, each with a word for what it is.
+/// All resources on the machine that a lab could have created, as pairs of kind and name.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Traces(BTreeSet<(&'static str, String)>);
 
 impl Traces {
-    /// What there is now.
+    /// Takes a snapshot of the current resources.
     pub fn now() -> Traces {
         let namespaces =
             netns::list().unwrap_or_default().into_iter().filter(|name| name.starts_with("tartan-"));
@@ -27,7 +27,7 @@ impl Traces {
         Traces(all)
     }
 
-    /// Asserts that there is now what there was before, no more and no less.
+    /// Asserts that no resource was added or removed since this snapshot.
     #[track_caller]
     pub fn assert_unchanged(&self) {
         let now = Traces::now();
@@ -42,13 +42,13 @@ fn lines(path: &str) -> impl Iterator<Item = String> {
     text.lines().map(str::to_string).collect::<Vec<_>>().into_iter()
 }
 
-/// Links of the host's own namespace.
+/// Returns the names of the links in the host's network namespace.
 fn links() -> impl Iterator<Item = String> {
     let found = fs::read_dir("/sys/class/net").into_iter().flatten().flatten();
     found.map(|link| link.file_name().to_string_lossy().into_owned())
 }
 
-/// Processes of our programs, by id and name. A dead one that waits for its parent to take note is gone.
+/// Returns the PID and name of each Tartan process. Zombie processes are left out.
 fn processes() -> impl Iterator<Item = String> {
     let all = fs::read_dir("/proc").into_iter().flatten().flatten();
     all.filter_map(|process| {

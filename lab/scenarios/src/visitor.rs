@@ -1,4 +1,4 @@
-//! A node that Tartan comes to: the lab's `outside` host, which has none of it at first, and what can be seen of it.
+//! Installs Tartan on the lab's `outside` host, which starts without it, and takes snapshots of that host's state.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,8 +13,8 @@ use tempfile::TempDir;
 
 use crate::{Lab, Run, inside, programs, run, run_command, wait_until};
 
-/// Runs a command in a root folder of its own that has all folders of the machine, as a container may have them: a script for
-/// `unshare --mount sh -c`.
+/// A script for `unshare --mount sh -c` that runs a command in a chroot, into which all top-level directories of the machine
+/// are bind-mounted. This imitates a container that mounts the host's directories.
 pub const IN_ANOTHER_ROOT: &str = r#"
 mount -t tmpfs tmpfs /mnt || exit
 for each in /*; do
@@ -26,14 +26,14 @@ for each in /*; do
 done
 exec chroot /mnt "$@""#;
 
-/// A node with folders of its own, beside a lab's.
+/// The lab's `outside` host, used as an additional node with its own temporary directories.
 pub struct Host<'a> {
     lab: &'a Lab,
     folder: TempDir,
     agent: Option<Child>,
 }
 
-/// What can be seen from outside of Tartan: the kernel as Debian's tools show it, its settings, and files.
+/// A snapshot of a host, taken without Tartan's tools: kernel state as Debian's tools print it, sysctls, and files.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Seen {
     shown: BTreeMap<&'static str, String>,
@@ -41,7 +41,8 @@ pub struct Seen {
     files: Vec<PathBuf>,
 }
 
-/// What is shown does not change by itself: names and addresses, no counters, no ages.
+/// Commands that print the kernel state for a snapshot. Their output is stable: it has names and addresses, but no counters or
+/// ages.
 const SHOWN: [&str; 14] = [
     "ip -o link",
     "ip -4 -o address",
@@ -60,15 +61,15 @@ const SHOWN: [&str; 14] = [
 ];
 
 impl<'a> Host<'a> {
-    /// The host as it is, with the files that an agent and somebody else's network need.
+    /// Creates the host without Tartan running. Writes the agent's configuration, and the files of another CNI network.
     pub fn new(lab: &'a Lab) -> Host<'a> {
         let folder = tempfile::tempdir().expect("a folder");
         for name in ["etc", "net.d", "bin"] {
             fs::create_dir(folder.path().join(name)).expect("a folder");
         }
         let host = Host { lab, folder, agent: None };
-        // Until nobody is known to have its link-local address, which the kernel asks for two seconds.
-        wait_until("the host's addresses are its own", Duration::from_secs(5), || {
+        // Wait for duplicate address detection of the link-local address, which takes the kernel two seconds.
+        wait_until("no address of the host is tentative", Duration::from_secs(5), || {
             lab.on_node("outside", &["ip", "-6", "-o", "address", "show", "tentative"]).is_empty()
         });
         let text = format!(
@@ -80,14 +81,14 @@ impl<'a> Host<'a> {
             host.path("etc/metrics.sock").display(),
         );
         fs::write(host.path("etc/tartand.toml"), text).expect("a file");
-        // Somebody else's network.
+        // The configuration and plugin of another CNI network.
         fs::write(host.path("net.d/20-other.conflist"), r#"{"name": "x", "plugins": [{"type": "bridge"}]}"#)
             .expect("a file");
         fs::write(host.path("bin/bridge"), "").expect("a file");
         host
     }
 
-    /// The path of a file of its own.
+    /// Returns the path of a file in the host's temporary directory.
     pub fn path(&self, name: &str) -> PathBuf {
         self.folder.path().join(name)
     }
@@ -96,19 +97,20 @@ impl<'a> Host<'a> {
         self.lab.netns("outside")
     }
 
-    /// Returns a command that runs in its network namespace.
+    /// Returns a command that runs in the host's network namespace.
     pub fn command(&self, program: &Path) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &format!("tartan-{}_outside", self.lab.name())]).arg(program);
         command
     }
 
-    /// What can be seen of it now.
+    /// Takes a snapshot of the host's current state.
     pub fn seen(&self) -> Seen {
         let show = |ask: &'static str| {
             let (program, args) = ask.split_once(' ').expect("a command");
             let text = run_command(self.command(Path::new(program)).args(args.split(' '))).ok().stdout;
-            // The kernel lists neighbors in the order of a hash table that grows with those of all namespaces.
+            // The order of neighbors is unstable: it follows a kernel hash table that all namespaces share, and that can be
+            // resized.
             let mut lines: Vec<&str> = text.lines().collect();
             if args.starts_with("neighbor") {
                 lines.sort_unstable();
@@ -129,7 +131,7 @@ impl<'a> Host<'a> {
             ]
             .iter()
             .flat_map(|place| files(&Path::new("/proc/sys").join(place)))
-            // The kernel tells this one only once: a secret that it makes itself.
+            // Skip `stable_secret`: it is a secret that the kernel generates, and it cannot be read reliably.
             .filter(|path| !path.ends_with("stable_secret"))
             .filter_map(|path| Some((path.clone(), fs::read_to_string(path).ok()?)))
             .collect()
@@ -137,7 +139,7 @@ impl<'a> Host<'a> {
         Seen { shown: SHOWN.into_iter().map(show).collect(), settings, files: files(self.folder.path()) }
     }
 
-    /// Installs what calls the plugin, and starts the agent; waits until it is healthy.
+    /// Installs the CNI configuration and a placeholder for the plugin, starts the agent, and waits until it is healthy.
     #[track_caller]
     pub fn install(&mut self) {
         let list = r#"{"cniVersion": "1.0.0", "name": "tartan", "plugins": [{"type": "tartan-cni"}, {"type": "portmap"}]}"#;
@@ -152,10 +154,11 @@ impl<'a> Host<'a> {
         self.start_with(Stdio::null());
     }
 
-    /// The same with a place for its log.
+    /// Starts the agent with its log sent to `log`, and waits until it is healthy.
     #[track_caller]
     pub fn start_with(&mut self, log: Stdio) {
-        // Not by `ip netns exec`: what an agent mounts is the machine's, as its programs are to outlive it.
+        // Do not use `ip netns exec`, which creates a mount namespace. The agent's mounts must be visible on the machine, so
+        // that its BPF programs outlive it.
         let mut command = Command::new(programs().join("tartand"));
         command.arg("--config").arg(self.path("etc/tartand.toml")).stderr(log);
         self.agent = Some(inside(&self.netns(), || command.spawn().expect("it starts")));
@@ -169,23 +172,23 @@ impl<'a> Host<'a> {
         self.agent.as_ref().expect("it runs").id() as i32
     }
 
-    /// Where the agent answers.
+    /// Returns the path of the agent's API socket.
     pub fn socket(&self) -> PathBuf {
         self.path("run/tartand.sock")
     }
 
-    /// `tartan …` of its agent.
+    /// Runs `tartan …` against the host's agent.
     pub fn verb(&self, args: &[&str]) -> Run {
         let socket = self.socket();
         run("tartan", [&["--socket", socket.to_str().expect("text")], args].concat())
     }
 
-    /// `tartan uninstall …` on it.
+    /// Runs `tartan uninstall …` on the host.
     pub fn uninstall(&self, args: &[&str]) -> Run {
         run_command(&mut self.uninstalling(args))
     }
 
-    /// The command of that, which is not started.
+    /// Returns the command `tartan uninstall …` for the host, without starting it.
     pub fn uninstalling(&self, args: &[&str]) -> Command {
         let mut command = self.command(&programs().join("tartan"));
         command.arg("uninstall").arg("--config").arg(self.path("etc/tartand.toml"));
@@ -201,7 +204,7 @@ impl<'a> Host<'a> {
         agent.wait().expect("it ends");
     }
 
-    /// The exit code of an agent that ends by itself.
+    /// Waits until the agent exits by itself, and returns its exit code.
     #[track_caller]
     pub fn ended(&mut self) -> Option<i32> {
         let mut agent = self.agent.take().expect("it was started");
@@ -213,22 +216,22 @@ impl<'a> Host<'a> {
 impl Drop for Host<'_> {
     fn drop(&mut self) {
         if let Some(mut agent) = self.agent.take() {
-            // It may have ended by itself.
+            // The agent may have exited already.
             let _ = agent.kill();
             let _ = agent.wait();
         }
-        // Or the folder could not go.
+        // Remove the run directory first, or the temporary directory could not be deleted.
         let _ = remove_folder(&self.path("run"));
     }
 }
 
 impl Seen {
-    /// What is other than it was, as lines.
+    /// Returns the differences between this snapshot and `now`, one per line.
     pub fn difference(&self, now: &Seen) -> String {
         let mut text = String::new();
         for (ask, old) in &self.shown {
             for line in now.shown[ask].lines().filter(|line| !old.contains(line)) {
-                text += &format!("{ask}: too much: {line}\n");
+                text += &format!("{ask}: unexpected: {line}\n");
             }
             for line in old.lines().filter(|line| !now.shown[ask].contains(line)) {
                 text += &format!("{ask}: missing: {line}\n");
@@ -241,7 +244,7 @@ impl Seen {
             }
         }
         for path in now.settings.keys().filter(|path| !self.settings.contains_key(*path)) {
-            text += &format!("{}: too much\n", path.display());
+            text += &format!("{}: unexpected\n", path.display());
         }
         if self.files != now.files {
             text += &format!("files: {:?}, were {:?}\n", now.files, self.files);
@@ -250,7 +253,7 @@ impl Seen {
     }
 }
 
-/// All files and folders below one.
+/// Returns `place` and all files and directories below it, sorted.
 fn files(place: &Path) -> Vec<PathBuf> {
     let mut found = vec![place.to_path_buf()];
     let entries = fs::read_dir(place).into_iter().flatten().flatten();

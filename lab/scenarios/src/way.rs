@@ -1,4 +1,4 @@
-//! What drives traffic between two network namespaces, and what is read off it.
+//! Generates traffic between two network namespaces, and measures throughput, latency and CPU time.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -14,60 +14,59 @@ use nix::sched::{CpuSet, sched_setaffinity};
 use nix::sys::socket::{setsockopt, sockopt};
 use nix::unistd::Pid;
 
-/// How long each measurement of a rate takes.
+/// Duration of each throughput measurement.
 const TIME: Duration = Duration::from_millis(200);
-/// How long it takes to see what CPU is used: the kernel counts in steps of 10 ms.
+/// Duration of a CPU time measurement. It is longer because the kernel accounts CPU time in steps of 10 ms.
 const CPU_TIME: Duration = Duration::from_millis(500);
-/// How long the last datagrams are waited for.
+/// How long the receiver waits for another datagram before it stops.
 const LAST: Duration = Duration::from_millis(100);
-/// Bytes of a write, and of a read.
+/// Size of each write and each read, in bytes.
 const CHUNK: usize = 128 << 10;
-/// Bytes of a small datagram's payload.
+/// Payload size of a small datagram, in bytes.
 const SMALL: usize = 64;
 const ROUND_TRIPS: usize = 4000;
 /// The number of connections in one measurement.
 pub const CONNECTIONS: usize = 400;
-/// The core of a flow that is alone.
+/// The CPU core that a single flow is pinned to.
 const CORE: usize = 0;
-/// The core of who receives datagrams.
+/// The CPU core that the datagram receiver is pinned to.
 const RECEIVER: usize = 1;
-/// Bytes that wait at the receiver of datagrams.
+/// Receive buffer size of the datagram receiver, in bytes.
 const BACKLOG: usize = 8 << 20;
-/// Ticks of the kernel's accounting in a second (`USER_HZ`, proc_stat(5)).
+/// Clock ticks per second in the kernel's CPU accounting (`USER_HZ`, proc_stat(5)).
 const TICKS: f64 = 100.0;
 
-/// A way from one namespace to an address in another.
+/// A network path to measure, from one namespace to an address in another.
 #[derive(Debug, Clone)]
 pub struct Way {
-    /// The namespace that it begins in.
+    /// The client's network namespace.
     pub from: PathBuf,
-    /// The namespace that it leads to.
+    /// The server's network namespace.
     pub to: PathBuf,
-    /// The address there.
+    /// The server's address.
     pub address: IpAddr,
 }
 
-/// What is measured.
+/// A quantity that can be measured on a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Metric {
-    /// Gigabits in a second by one TCP stream on one core.
+    /// Throughput of one TCP stream on one core, in Gbit/s.
     OneStream,
-    /// The same by four, each on one core.
+    /// Total throughput of four TCP streams, each pinned to one core, in Gbit/s.
     FourStreams,
-    /// Seconds of CPU for a gigabyte by one stream: beside its rate it shows what is done on other cores.
+    /// CPU seconds per gigabyte for one stream. Compared with the throughput, this reveals work done on other cores.
     Cpu,
-    /// Thousands of small datagrams received in a second, from another core, without sleep.
+    /// Small datagrams received per second, in thousands. The receiver busy-polls on a different core from the sender.
     Datagrams,
-    /// Microseconds of a round trip of one byte on one core.
+    /// Round-trip time of one byte on one core, in microseconds.
     RoundTrip,
-    /// Microseconds until a connection is there, on one core.
+    /// Time to establish a TCP connection on one core, in microseconds.
     Connect,
     /// Microseconds to connect, exchange a request and its response, and close, on one core.
     ShortConnection,
 }
 
 impl Metric {
-    /// All of them.
     pub const ALL: [Metric; 7] = [
         Metric::OneStream,
         Metric::FourStreams,
@@ -78,7 +77,7 @@ impl Metric {
         Metric::ShortConnection,
     ];
 
-    /// What it is, for people.
+    /// Returns the metric's name for display.
     pub fn name(self) -> &'static str {
         match self {
             Metric::OneStream => "TCP, 1 stream",
@@ -91,7 +90,7 @@ impl Metric {
         }
     }
 
-    /// A value with its unit.
+    /// Formats a value of this metric with its unit.
     pub fn shown(self, value: f64) -> String {
         match self {
             Metric::OneStream | Metric::FourStreams => format!("{value:.1} Gbit/s"),
@@ -101,14 +100,14 @@ impl Metric {
         }
     }
 
-    /// Whether more is better.
+    /// Returns true if the metric is a rate, for which higher values are better.
     pub fn is_rate(self) -> bool {
         matches!(self, Metric::OneStream | Metric::FourStreams | Metric::Datagrams)
     }
 }
 
 impl Way {
-    /// One value of a metric.
+    /// Measures the metric once.
     pub fn measure(&self, metric: Metric) -> f64 {
         match metric {
             Metric::OneStream => self.stream(1, TIME, true).0,
@@ -121,13 +120,14 @@ impl Way {
         }
     }
 
-    /// Gigabits in a second by one TCP stream whose ends run where the kernel wants, and the seconds of CPU that a gigabyte took.
-    /// For ways that need other cores, too.
+    /// Measures one TCP stream that is not pinned to a core. Returns Gbit/s and CPU seconds per gigabyte. Use this for paths
+    /// that also need other cores.
     pub fn free_stream(&self) -> (f64, f64) {
         self.stream(1, CPU_TIME, false)
     }
 
-    /// Gigabits in a second through so many streams, and the seconds of CPU that a gigabyte took.
+    /// Measures `streams` parallel TCP streams, each pinned to a core if `has_cores` is true. Returns the total Gbit/s and CPU
+    /// seconds per gigabyte.
     fn stream(&self, streams: usize, time: Duration, has_cores: bool) -> (f64, f64) {
         let (listener, to) = self.listen();
         let ends: Vec<_> = (0..streams).map(|_| self.connected(&listener, to)).collect();
@@ -146,20 +146,21 @@ impl Way {
         (bytes as f64 * 8e-9 / seconds, (self::busy() - busy) / (bytes as f64 * 1e-9))
     }
 
-    /// Thousands of small datagrams that arrive in a second, as fast as one sender goes. The receiver has a core of its own, as
-    /// what it does is none of the way's cost, and never sleeps: the sender's core would have to wake it, the more often the slower
-    /// datagrams come.
+    /// Returns how many thousand small datagrams arrive per second from one sender at full speed.
+    ///
+    /// The receiver runs on its own core, because its work is not part of the path's cost. It busy-polls: otherwise the
+    /// sender's core would have to wake it, and would do so more often on slower paths.
     fn datagrams(&self) -> f64 {
         let receiver = inside(&self.to, || UdpSocket::bind((self.address, 0))).expect("a socket");
-        setsockopt(&receiver, sockopt::RcvBufForce, &BACKLOG).expect("room for datagrams");
-        receiver.set_nonblocking(true).expect("a socket that does not wait");
+        setsockopt(&receiver, sockopt::RcvBufForce, &BACKLOG).expect("a larger receive buffer");
+        receiver.set_nonblocking(true).expect("a nonblocking socket");
         let to = receiver.local_addr().expect("an address");
         let sender = inside(&self.from, || UdpSocket::bind((any(self.address), 0))).expect("a socket");
         sender.connect(to).expect("to connect");
         let start = Instant::now();
         let sending = on_core(CORE, move || {
             while start.elapsed() < TIME {
-                // What the queue has no room for is not sent.
+                // Ignore errors: the datagram is dropped if the queue is full.
                 let _ = sender.send(&[0; SMALL]);
             }
         });
@@ -181,7 +182,7 @@ impl Way {
         f64::from(received) / 1e3 / (last - start).as_secs_f64().max(TIME.as_secs_f64())
     }
 
-    /// Microseconds of a round trip of one byte.
+    /// Returns the median round-trip time of one byte, in microseconds.
     pub fn round_trip(&self) -> f64 {
         let (listener, to) = self.listen();
         let (mut near, mut far) = self.connected(&listener, to);
@@ -206,12 +207,12 @@ impl Way {
         quantile(&mut times, 0.5) * 1e3
     }
 
-    /// Microseconds until a connection is there.
+    /// Returns the median time to establish a TCP connection, in microseconds.
     pub fn connect(&self) -> f64 {
         let (listener, to) = self.listen();
         let accepting = on_core(CORE, move || {
             for _ in 0..CONNECTIONS {
-                // The other side ends it, and by a reset.
+                // Wait until the client closes the connection with a reset.
                 let _ = listener.accept().expect("a connection").0.read(&mut [0]);
             }
         });
@@ -231,7 +232,8 @@ impl Way {
         quantile(&mut times, 0.5) * 1e3
     }
 
-    /// Returns the microseconds of a connection with one request and one response. One thread has both ends.
+    /// Returns the median duration of a connection with one request and one response, in microseconds. One thread drives both
+    /// ends.
     fn short_connection(&self) -> f64 {
         let ((listener, to), from) = (self.listen(), self.from.clone());
         let timed = move |_| {
@@ -256,34 +258,36 @@ impl Way {
         (listener, to)
     }
 
-    /// Both ends of a connection: the one that it begins at, and the listener's.
+    /// Opens a connection, and returns the client's socket and the server's socket.
     fn connected(&self, listener: &TcpListener, to: SocketAddr) -> (TcpStream, TcpStream) {
         let near = inside(&self.from, || TcpStream::connect(to)).expect("to connect");
         (near, listener.accept().expect("a connection").0)
     }
 }
 
-/// Runs on one core; numbers past the last core begin anew. Both ends of a stream are on the same: then it is what the way
-/// costs, not how soon another core wakes, and no stream overtakes itself: what an acknowledgement lets go is sent by the core
-/// that sees it, past what another core has queued.
+/// Runs `work` in a thread that is pinned to `core`, modulo the number of cores.
+///
+/// Both ends of a stream use the same core, for two reasons. The result then shows the cost of the path, not the wakeup latency
+/// of another core. And segments are not reordered: data that an ACK releases is sent by the core that processes the ACK, and
+/// could overtake data queued on another core.
 fn on_core<T: Send + 'static>(core: usize, work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     on(Some(core), work)
 }
 
-/// Runs on one core, or on any.
+/// Runs `work` in a thread that is pinned to `core`, or is not pinned if `core` is `None`.
 fn on<T: Send + 'static>(core: Option<usize>, work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     thread::spawn(move || {
         if let Some(core) = core {
             let cores = thread::available_parallelism().map_or(1, usize::from);
             let mut only = CpuSet::new();
             only.set(core % cores).expect("a core");
-            sched_setaffinity(Pid::from_raw(0), &only).expect("to stay on it");
+            sched_setaffinity(Pid::from_raw(0), &only).expect("to pin the thread");
         }
         work()
     })
 }
 
-/// Sends from a core until the time is over.
+/// Spawns a thread that writes to the stream until the time `end`.
 fn send(core: Option<usize>, mut stream: TcpStream, end: Instant) -> JoinHandle<()> {
     on(core, move || {
         let chunk = vec![0; CHUNK];
@@ -293,7 +297,7 @@ fn send(core: Option<usize>, mut stream: TcpStream, end: Instant) -> JoinHandle<
     })
 }
 
-/// Reads to the end on a core, and says how much that was.
+/// Spawns a thread that reads the stream to its end and returns the number of bytes.
 fn drain(core: Option<usize>, mut stream: TcpStream) -> JoinHandle<usize> {
     on(core, move || {
         let mut buffer = vec![0; CHUNK];
@@ -307,17 +311,17 @@ fn drain(core: Option<usize>, mut stream: TcpStream) -> JoinHandle<usize> {
     })
 }
 
-/// No connection is left behind in TIME_WAIT.
+/// Makes closing the socket send a reset, so that no connection stays in TIME_WAIT.
 fn reset_at_close(stream: &TcpStream) {
     let at_once = libc::linger { l_onoff: 1, l_linger: 0 };
-    setsockopt(stream, sockopt::Linger, &at_once).expect("to say how it closes");
+    setsockopt(stream, sockopt::Linger, &at_once).expect("to set SO_LINGER");
 }
 
 fn any(like: IpAddr) -> IpAddr {
     if like.is_ipv4() { [0u8; 4].into() } else { [0u8; 16].into() }
 }
 
-/// Seconds that all cores were busy since boot (proc_stat(5)): all but idle, waiting for a disk, and taken by other machines.
+/// Returns the busy time of all cores since boot, in seconds (proc_stat(5)). Idle, iowait and steal time are excluded.
 fn busy() -> f64 {
     let text = fs::read_to_string("/proc/stat").expect("the kernel's accounting");
     let line = text.lines().next().expect("a line for all cores");

@@ -1,4 +1,4 @@
-//! Somebody who listens on the wire between nodes, and pods that tell each other what nobody else may read.
+//! Checks for plaintext between nodes: pods send each other a secret while the nodes' links are captured.
 
 use std::net::{IpAddr, UdpSocket};
 use std::os::fd::AsFd;
@@ -11,36 +11,36 @@ use tartan_kernel::{PacketSocket, netns};
 
 use crate::{Lab, inside};
 
-/// What nobody but its receivers may read.
+/// The payload that pods send. With encryption, it must never appear on the wire.
 pub const SECRET: &[u8] = b"nobody on the wire may read this";
-/// How often the pods tell it.
+/// Minimum interval at which each pod sends the secret.
 const BEAT: Duration = Duration::from_millis(2);
-/// The least time for each message, of all pods together. Each tells all others, so five nodes would keep two cores busy with
-/// nothing else.
+/// Minimum average time per message, over all pods. Every pod sends to every pod, so without this limit five nodes would
+/// saturate two cores.
 const SHARE: Duration = Duration::from_micros(400);
-/// One message in so many repeats the secret this often: large packets may take another way than small ones.
+/// Every `LONG`th message repeats the secret `REPEATED` times, because large packets may take a different path from small ones.
 const LONG: usize = 10;
 const REPEATED: usize = 40;
 const TURN: Duration = Duration::from_millis(20);
 
-/// Has the first pods of all nodes tell each other a secret, and listens at the nodes' links.
+/// Makes the first pod of each node send a secret to the others, and captures the frames on each node's link.
 pub struct Wire {
     stop: Arc<AtomicBool>,
     talkers: Vec<JoinHandle<()>>,
     listeners: Vec<JoinHandle<Heard>>,
 }
 
-/// What was heard.
+/// The counts of captured frames.
 #[derive(Debug, Default)]
 pub struct Heard {
-    /// All frames.
+    /// Total number of frames.
     pub frames: usize,
-    /// Those that anybody could read the secret in.
+    /// Number of frames that contained the secret in plaintext.
     pub secrets: usize,
 }
 
 impl Wire {
-    /// Begins between the nodes `n1` to `nN`, whose first pods are `p1` to `pN`.
+    /// Starts the traffic and the capture on the nodes `n1` to `nN`, whose first pods are `p1` to `pN`.
     #[track_caller]
     pub fn listen(lab: &Lab, nodes: usize) -> Wire {
         let stop = Arc::new(AtomicBool::new(false));
@@ -69,7 +69,8 @@ impl Wire {
                         break;
                     }
                     let message = if turn.is_multiple_of(LONG) { long.as_slice() } else { SECRET };
-                    // The families take turns, each with its long messages. While there is no way, sending is refused.
+                    // Alternate between the address families so that each also gets long messages. Sending fails while there is
+                    // no route; ignore that.
                     let family = turn / LONG % sockets.len();
                     to.iter().for_each(|pod| drop(sockets[family].send_to(message, (pod[family], 81))));
                     thread::sleep(beat);
@@ -79,7 +80,7 @@ impl Wire {
         Wire { talkers: talkers.collect(), listeners, stop }
     }
 
-    /// Ends both, and returns what was heard at all nodes.
+    /// Stops the traffic and the capture, and returns the counts summed over all nodes.
     #[track_caller]
     pub fn end(self) -> Heard {
         self.stop.store(true, Ordering::Relaxed);

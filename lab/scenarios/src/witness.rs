@@ -1,4 +1,4 @@
-//! Somebody who only looks: at a node's kernel, and at the inside of one of its pods.
+//! A read-only observer of the kernel state of a node and of one of its pods.
 
 use std::fmt::Write;
 use std::os::fd::AsFd;
@@ -10,19 +10,19 @@ use tartan_kernel::{Kernel, Marks, netns};
 
 use crate::Lab;
 
-/// How long the witness sleeps when the kernel tells nothing: settings are read, not told.
+/// Maximum wait for a kernel event. Sysctls must be polled, because their changes cause no event.
 const LOOK: Duration = Duration::from_millis(1);
 
-/// What a node has of ours, what others have there, and what is inside the pod.
+/// The kernel state of a node, including links that are not Tartan's, and of one pod.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct State {
-    /// The node.
+    /// The state of the node's network namespace.
     pub node: KernelState,
-    /// The pod.
+    /// The state of the pod's network namespace.
     pub inside: Rows,
 }
 
-/// One who looks at a node and a pod of it, by sockets of its own.
+/// Reads the kernel state of a node and of one of its pods, through its own sockets, independently of the agent.
 pub struct Witness {
     node: Kernel,
     pod: Kernel,
@@ -30,7 +30,7 @@ pub struct Witness {
 }
 
 impl Witness {
-    /// A witness of node and pod, as [`Lab::netns`] knows them.
+    /// Creates an observer. `node` and `pod` are names as [`Lab::netns`] takes them.
     pub fn new(lab: &Lab, node: &str, pod: &str) -> Witness {
         let open = |place: &str, marks| {
             let netns = netns::open(&lab.netns(place)).expect("the namespace");
@@ -43,17 +43,17 @@ impl Witness {
         witness
     }
 
-    /// What there is now.
+    /// Reads the current state.
     pub fn state(&mut self) -> State {
         let node = self.node.read(&self.settings).expect("the node's kernel");
         let inside = self.pod.read(&[]).expect("the pod's kernel").rows;
         State { node, inside }
     }
 
-    /// Waits until all is as it was; the time that it took, or what is missing or too much after `patience`.
+    /// Waits until the state equals `before`, and returns how long that took.
     ///
     /// # Errors
-    /// The difference, when all is not as it was in time.
+    /// Returns a description of the differences if the state still differs after `patience`.
     pub fn wait_for(&mut self, before: &State, patience: Duration) -> Result<Duration, String> {
         let start = Instant::now();
         loop {
@@ -66,13 +66,13 @@ impl Witness {
             }
             let fds = self.node.event_fds().map(|fd| PollFd::new(fd, PollFlags::POLLIN));
             let mut fds: Vec<PollFd<'_>> = fds.collect();
-            // An interrupted wait looks once too often.
+            // Ignore errors: an interrupted wait only causes one extra check.
             let _ = poll(&mut fds, PollTimeout::try_from(LOOK.as_millis()).unwrap_or(PollTimeout::MAX));
         }
     }
 }
 
-/// Every setting that could keep our links from carrying something.
+/// Returns the sysctls that could stop Tartan's links from carrying traffic.
 fn settings(host: &KernelState) -> Vec<SysctlKey> {
     let mut keys = vec![SysctlKey::Ipv4Forward, SysctlKey::Ipv6Forward];
     for row in host.rows.iter() {
@@ -88,7 +88,7 @@ fn settings(host: &KernelState) -> Vec<SysctlKey> {
     keys
 }
 
-/// What is missing and what is too much.
+/// Describes the missing and the unexpected rows, one per line.
 fn difference(before: &State, now: &State) -> String {
     let mut text = String::new();
     let pairs = [(&before.node.rows, &now.node.rows), (&before.inside, &now.inside)];
@@ -97,7 +97,7 @@ fn difference(before: &State, now: &State) -> String {
             let _ = writeln!(text, "{place}: missing {row}");
         }
         for row in new.iter().filter(|row| old.get(&row.key()) != Some(row)) {
-            let _ = writeln!(text, "{place}: too much {row}");
+            let _ = writeln!(text, "{place}: unexpected {row}");
         }
     }
     if before.node.foreign != now.node.foreign {

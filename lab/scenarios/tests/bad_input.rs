@@ -1,10 +1,11 @@
-//! Bad input gets a clear error and an exit code, and changes nothing. The texts are golden: `cargo xtask bless`.
+//! Tests that bad input gives a clear error and exit code, and changes nothing. The messages are snapshots; update them with
+//! `cargo xtask bless`.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "a test fails by panicking"
 )]
 
 use std::fmt::Write as _;
@@ -17,13 +18,13 @@ use insta::assert_snapshot;
 use tartan_scenarios::{Lab, Run, programs};
 use tartan_store::{Sqlite, Store};
 
-/// What a node has, in its kernel, in the cluster's store and in its own records.
+/// Returns a text dump of the node's kernel state, the cluster store, and the node's local records.
 fn state(lab: &Lab) -> String {
     tartan_scenarios::wait_until(
         "the node has published its health",
         std::time::Duration::from_secs(15),
         || {
-            // A summary with conditions of the agent's start is about to be replaced.
+            // Wait until the health summary has no startup conditions, because the agent would soon replace it.
             let entries = entries(&lab.file("store", "tartan.db"));
             entries.contains("health") && !entries.contains("conditions")
         },
@@ -31,7 +32,8 @@ fn state(lab: &Lab) -> String {
     let kernel = ["-o link", "address", "-4 route", "-6 route", "neighbor show nud permanent"].map(|what| {
         let args: Vec<&str> = ["ip"].into_iter().chain(what.split(' ')).collect();
         let text = lab.on_node("n1", &args);
-        // The kernel lists neighbors in the order of a hash table that grows with those of all namespaces.
+        // The order of neighbors is unstable: it follows a kernel hash table that all namespaces share, and that can be
+        // resized.
         let mut lines: Vec<&str> = text.lines().collect();
         if what.starts_with("neighbor") {
             lines.sort_unstable();
@@ -40,12 +42,12 @@ fn state(lab: &Lab) -> String {
     });
     let kept =
         [lab.file("store", "tartan.db"), lab.file("n1", "state/records.db")].map(|file| entries(&file));
-    // Of an address that was just given, until its duplicate is looked for.
+    // A new address is marked tentative until duplicate address detection ends.
     let kernel = kernel.join("\n").replace(" tentative", "");
     format!("{kernel}\n{}", kept.join("\n"))
 }
 
-/// Everything in a store, asked of the file, so that no agent is needed.
+/// Returns all entries of a store. Reads the SQLite file directly, so that no agent is needed.
 fn entries(file: &Path) -> String {
     assert!(file.is_file(), "no {}", file.display());
     let store = Sqlite::open(file).expect("the store");
@@ -53,7 +55,7 @@ fn entries(file: &Path) -> String {
     entries.iter().map(|entry| format!("{} {}\n", entry.key, entry.value.escape_ascii())).collect()
 }
 
-/// Adds a case to the golden text.
+/// Appends a case's exit code and output to the snapshot text.
 fn note(golden: &mut String, case: &str, run: &Run, folder: &Path) {
     let said = format!("{}{}", run.stdout, run.stderr).replace(&folder.display().to_string(), "FOLDER");
     writeln!(golden, "# {case}\nexit {}\n{}\n", run.code, said.trim_end()).expect("text");
@@ -109,7 +111,7 @@ fn objects_that_cannot_be_applied() {
     assert_snapshot!(golden);
 }
 
-/// Runs the agent on a node of the lab, for as long as a refusal takes.
+/// Runs an agent that is expected to refuse to start, on node `n1`, with a timeout of 5 seconds.
 fn agent(lab: &Lab, args: &[&str]) -> Run {
     let program = programs().join("tartand");
     let program = program.to_str().expect("text");
@@ -119,7 +121,7 @@ fn agent(lab: &Lab, args: &[&str]) -> Run {
     run
 }
 
-/// The log says it again, with the time.
+/// Removes the ERROR log lines, which repeat the error message with a timestamp.
 fn without_log(stderr: &str) -> String {
     stderr.lines().filter(|line| !line.contains(" ERROR ")).collect::<Vec<_>>().join("\n")
 }
@@ -151,7 +153,7 @@ fn agents_that_must_not_start() {
     refuse("no such file", &["--config", &path("none.toml")]);
     refuse("a store of another kind", &["--store", "redis://localhost"]);
 
-    // A second agent on this node is refused by its network namespace, whatever its folders are.
+    // A second agent in the same network namespace is refused, even if it uses other directories.
     refuse("a second agent on the node", &[&["--node-name", "n1"], places.as_slice()].concat());
 
     lab.lab(&["fault", "add", "stop", "n1"]).ok();
@@ -174,7 +176,7 @@ fn agents_that_must_not_start() {
     assert_snapshot!(golden);
 }
 
-/// Makes a store as this version does, and then marks it as a later one's.
+/// Creates a store, and then sets its schema version to that of a future release.
 fn newer_store(path: &Path) {
     drop(Sqlite::open(path).expect("a store"));
     let mut bytes = fs::read(path).expect("the store");
@@ -187,7 +189,7 @@ fn newer_store(path: &Path) {
 fn two_live_nodes_with_one_name() {
     let lab = Lab::up("t-bad", &["--nodes", "2", "--pods", "0"]);
     let folder = tempfile::tempdir().expect("a folder");
-    // The second machine is the `outside` host: another network namespace, the same store.
+    // The `outside` host acts as the second machine: it has another network namespace, but uses the same store.
     let store = format!("sqlite://{}", lab.file("store", "tartan.db").display());
     let program = programs().join("tartand");
     let state = folder.path().join("state");
@@ -204,7 +206,7 @@ fn two_live_nodes_with_one_name() {
     let holder = before[0]["id"].as_str().expect("an id");
     run.stderr = without_log(&run.stderr);
     let said = run.stderr.replace(holder, "HOLDER");
-    // How long the lease lasts is another number each time.
+    // The remaining lease time varies between runs, so replace it with N.
     let (before_time, rest) = said.split_once("for another ").expect("how long");
     let (_, after_time) = rest.split_once(" s").expect("seconds");
     assert_snapshot!(format!("{before_time}for another N s{after_time}"));
@@ -266,7 +268,7 @@ fn plugin(stdin: &str, variables: &[(&str, &str)]) -> Run {
         .stderr(Stdio::piped())
         .spawn()
         .expect("the plugin starts");
-    // It stops reading what is too long.
+    // Ignore write errors: the plugin stops reading when the input is too long.
     let _ = child.stdin.take().expect("a pipe").write_all(stdin.as_bytes());
     let output = child.wait_with_output().expect("the plugin ends");
     Run {

@@ -1,10 +1,10 @@
-//! The preset calico: no overlay, but routes that the nodes tell each other by BGP.
+//! Tests of the preset `calico`, in which nodes exchange routes over BGP and use no overlay.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "a test fails by panicking"
 )]
 
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
@@ -19,7 +19,7 @@ fn calico(name: &str) -> Lab {
     Lab::up(name, &["--preset", "calico", "--nodes", "3", "--pods", "2", "--family", "dual"])
 }
 
-/// A node's routes to the pods of others, both families.
+/// Returns a node's IPv4 and IPv6 routes to the pods of other nodes.
 fn learned(lab: &Lab, node: &str) -> Vec<String> {
     let list = |family| lab.on_node(node, &["ip", family, "route", "show", "proto", "116"]);
     let lists = ["-4", "-6"].map(list);
@@ -27,7 +27,7 @@ fn learned(lab: &Lab, node: &str) -> Vec<String> {
     lines.map(str::to_owned).collect()
 }
 
-/// With how many peers a node exchanges routes.
+/// Returns the number of a node's established BGP sessions.
 fn established(lab: &Lab, node: &str) -> usize {
     let peers = lab.ask(node, &["bgp", "peers"]);
     peers.as_array().unwrap().iter().filter(|peer| peer["state"] == "Established").count()
@@ -49,20 +49,20 @@ fn pods_are_reached_by_plain_routes() {
     lab.assert_full(6, &[]);
     for node in ["n1", "n2", "n3"] {
         assert_eq!(lab.on_node(node, &["ip", "-o", "link", "show", "type", "vxlan"]), "");
-        // Pods are reached before the first session is up.
-        wait_until(&format!("{node} speaks with both others"), SOON, || established(&lab, node) == 2);
+        // Wait, because pods can be reachable before the first BGP session is up.
+        wait_until(&format!("{node} has both BGP sessions"), SOON, || established(&lab, node) == 2);
         let routes = learned(&lab, node);
         assert!(routes.len() == 4 && routes.iter().all(|route| route.contains("dev eth0")), "{routes:?}");
     }
     let is_done = || lab.ask("n1", &["plan"])["steps"] == serde_json::json!([]);
     wait_until("nothing is left to change", SOON, is_done);
-    // The underlay's whole MTU, end to end.
+    // Packets of the full underlay MTU must pass end to end.
     for address in lab.addresses("default/p2") {
         let payload = if address.is_ipv4() { "1472" } else { "1452" };
         lab.in_pod("default/p1", &["ping", "-c1", "-W1", "-Mdo", "-s", payload, &address.to_string()]);
     }
 
-    // What else holds for such nodes, one after the other in the same lab.
+    // Run the remaining checks sequentially, reusing this lab.
     nodes_call_pods_from_their_own_addresses(&lab);
     a_node_with_another_mac_address_is_reached_at_once(&lab);
     pods_cannot_reach_the_speakers(&lab);
@@ -83,7 +83,7 @@ fn nodes_call_pods_from_their_own_addresses(lab: &Lab) {
     }
 }
 
-/// As after its network card was replaced: the other nodes still have the previous address.
+/// Changes a node's MAC address, as when its network card is replaced. The other nodes still have the previous address cached.
 fn a_node_with_another_mac_address_is_reached_at_once(lab: &Lab) {
     assert_eq!(passes(lab, "p1", "p2"), [true; 2]);
     lab.on_node("n2", &["ip", "link", "set", "eth0", "address", "02:00:5e:00:53:01"]);
@@ -92,13 +92,13 @@ fn a_node_with_another_mac_address_is_reached_at_once(lab: &Lab) {
     });
 }
 
-/// Whether a connection from a pod or node to BGP's port is made.
+/// Returns true if the pod or node `from` can connect to the BGP port of `to`.
 fn connects(lab: &Lab, from: &str, to: IpAddr) -> bool {
     let to = SocketAddr::new(to, 179);
     inside(&lab.netns(from), || TcpStream::connect_timeout(&to, Duration::from_millis(500)).is_ok())
 }
 
-/// Neither those of the pod's own node nor those of others.
+/// Checks that a pod cannot reach the BGP and BFD ports of its own node or of other nodes.
 fn pods_cannot_reach_the_speakers(lab: &Lab) {
     let refused = || -> u64 {
         let rows = lab.ask("n1", &["denied"]);
@@ -109,7 +109,7 @@ fn pods_cannot_reach_the_speakers(lab: &Lab) {
         let address: IpAddr = address.parse().unwrap();
         wait_until("nodes reach BGP's port", SOON, || connects(lab, "n3", address));
         assert!(!connects(lab, "default_p1", address), "{address}");
-        // BFD answers only peers, so that the guard's counter has to tell.
+        // BFD answers only its peers, so a missing reply proves nothing. Check the guard's drop counter instead.
         let before = refused();
         let any: IpAddr = if address.is_ipv4() { [0u8; 4].into() } else { [0u8; 16].into() };
         let send = || UdpSocket::bind((any, 0))?.send_to(b"x", (address, 3784));
@@ -118,7 +118,7 @@ fn pods_cannot_reach_the_speakers(lab: &Lab) {
     }
 }
 
-/// Has nodes speak with those only that are labelled, and n1 reflect their routes.
+/// Objects that disable the full mesh, make n1 a route reflector, and peer all other nodes with the nodes labeled `reflector`.
 const REFLECTOR: &str = "
 apiVersion: projectcalico.org/v3
 kind: BGPConfiguration
@@ -138,29 +138,29 @@ spec: {nodeSelector: '!has(reflector)', peerSelector: has(reflector)}
 
 fn objects_of_calico_say_who_speaks_with_whom(lab: &Lab) {
     let sessions = || ["n1", "n2", "n3"].map(|node| established(lab, node));
-    wait_until("all nodes speak with each other", SOON, || sessions() == [2, 2, 2]);
+    wait_until("all nodes peer with each other", SOON, || sessions() == [2, 2, 2]);
     policies::apply(lab, REFLECTOR);
-    wait_until("no node speaks with another", SOON, || sessions() == [0, 0, 0]);
+    wait_until("no BGP session is established", SOON, || sessions() == [0, 0, 0]);
     lab.verb("n2", &["node", "label", "n1", "reflector=yes"]).ok();
     wait_until("n3 knows the label", SOON, || {
         let nodes = lab.ask("n3", &["nodes"]);
         nodes.as_array().unwrap().iter().any(|row| row["labels"]["reflector"] == "yes")
     });
-    wait_until("they speak with n1", SOON, || sessions() == [2, 1, 1]);
+    wait_until("n2 and n3 peer with n1", SOON, || sessions() == [2, 1, 1]);
     assert!(lab.full_within(SOON).is_some(), "n2 and n3 do not learn each other's routes");
     lab.verb("n1", &["delete", "BGPConfiguration", "default"]).ok();
-    // Without the object there are sessions between all nodes but the reflector.
-    wait_until("n2 and n3 speak with each other", SOON, || sessions() == [2, 2, 2]);
+    // Without the BGPConfiguration, all nodes except the reflector form a full mesh again.
+    wait_until("n2 and n3 peer with each other", SOON, || sessions() == [2, 2, 2]);
 }
 
-/// A pod at its address of each family.
+/// Returns a `Place` for each of a pod's addresses.
 fn places(lab: &Lab, pod: &str) -> Vec<Place> {
     let netns = lab.netns(&format!("default_{pod}"));
     let addresses = lab.addresses(&format!("default/{pod}"));
     addresses.into_iter().map(|address| Place { netns: netns.clone(), address }).collect()
 }
 
-/// Whether a datagram of each family passes from one pod to another.
+/// Returns whether an IPv4 datagram and an IPv6 datagram get from one pod to another.
 fn passes(lab: &Lab, from: &str, to: &str) -> [bool; 2] {
     let (from, to) = (places(lab, from), places(lab, to));
     [true, false].map(|is_ipv4| {
@@ -177,13 +177,13 @@ fn an_overlay_on_the_same_nodes_stays_apart(lab: &Lab) {
             lab.lab(&["pod", "add", pod, "--node", node, "--network", "blue"]).code == 0
         });
     }
-    wait_until("both networks are full", SOON, || {
+    wait_until("both networks have full connectivity", SOON, || {
         ["blue", "default"].iter().all(|network| lab.lab(&["matrix", "--network", network]).code == 0)
     });
     for (from, to) in [("b1", "b2"), ("p1", "p2")] {
         assert_eq!(passes(lab, from, to), [true; 2], "{from} to {to}");
     }
-    // On one node, and between two.
+    // No traffic passes between the networks, neither on one node nor between nodes.
     for (from, to) in [("b1", "p1"), ("p1", "b1"), ("b1", "p2"), ("p1", "b2")] {
         assert_eq!(passes(lab, from, to), [false; 2], "{from} to {to}");
     }
@@ -194,7 +194,7 @@ fn agents_that_are_away_and_nodes_that_leave_cost_the_others_nothing() {
     let lab = calico("t-bgp-away");
     wait_for_bfd(&lab);
     let probes = Probes::between_all(&lab, &["p1", "p2"], Duration::from_millis(1));
-    // For longer than BFD needs to fail: the other nodes find that n1's kernel goes on forwarding.
+    // Keep the agent down until BFD fails. The other nodes must detect that n1's kernel still forwards.
     for fault in ["kill", "stop"] {
         lab.lab(&["fault", "add", fault, "n1"]).ok();
         wait_until("BFD has failed", SOON, || {
@@ -206,12 +206,12 @@ fn agents_that_are_away_and_nodes_that_leave_cost_the_others_nothing() {
         lab.lab(&["fault", "clear"]).ok();
         wait_for_bfd(&lab);
     }
-    // For less, and again as soon as the sessions are up.
+    // Now keep the agent down only briefly, and kill it again as soon as its sessions are up.
     for _ in 0..3 {
         lab.lab(&["fault", "add", "kill", "n1"]).ok();
         std::thread::sleep(Duration::from_millis(300));
         lab.lab(&["fault", "clear"]).ok();
-        wait_until("n1 speaks with both again", SOON, || {
+        wait_until("n1 has both BGP sessions again", SOON, || {
             // The agent may not answer yet.
             let run = lab.verb("n1", &["bgp", "peers", "-o", "json"]);
             let is_up = |peer: &&Value| peer["state"] == "Established" && peer["received"] == 2;
@@ -233,7 +233,7 @@ fn routes_to_a_node_that_is_cut_off_are_gone_within_a_second() {
     wait_until("the routes to n3 are gone", Duration::from_secs(1), || {
         ["n1", "n2"].iter().all(|node| learned(&lab, node).len() == 2)
     });
-    // `fault clear` would query the agents, which changes their probes.
+    // Remove the faults one by one. `fault clear` would query the agents, which affects their probes.
     for other in ["n1", "n2"] {
         lab.lab(&["fault", "rm", "partition", "n3", other]).ok();
     }

@@ -1,10 +1,10 @@
-//! Blocks of addresses: bounds, reservations, several on one node; and several networks on one underlay.
+//! Tests of address blocks (range limits, reservations, several blocks per node), and of several networks on one underlay.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "a test fails by panicking"
 )]
 
 use std::fs;
@@ -16,7 +16,7 @@ use tartan_scenarios::{Lab, Probe, wait_until};
 
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// The lease of a node that is dead ends, as it would by time.
+/// Expires the lease of a stopped node at once, instead of waiting for the timeout.
 fn end_lease(lab: &Lab, node: &str) {
     let store = rusqlite::Connection::open(lab.file("store", "tartan.db")).unwrap();
     store.execute("UPDATE lease SET expires_ms = 1 WHERE name = ?1", [node]).unwrap();
@@ -24,7 +24,7 @@ fn end_lease(lab: &Lab, node: &str) {
 
 #[test]
 fn a_full_block_is_followed_by_another_and_an_empty_one_goes_back() {
-    // Five pods have room in each block.
+    // Each block has addresses for five pods.
     let pools = "pools=[{cidr: 10.99.0.0/24, blockSize: 29}, {cidr: \"fd00:99::/112\", blockSize: 125}]";
     let lab = Lab::up("t-blocks", &["--nodes", "2", "--pods", "0", "--family", "dual", "--set", pools]);
     wait_until("n2 knows one block of each family", PATIENCE, || lab.blocks("n2", "n1").len() == 2);
@@ -35,23 +35,23 @@ fn a_full_block_is_followed_by_another_and_an_empty_one_goes_back() {
     wait_until("n2 knows two blocks of each family", PATIENCE, || lab.blocks("n2", "n1").len() == 4);
     let address = |pod: &str| lab.addresses(pod)[0].to_string();
     assert_ne!(address("default/a1"), address("default/a6"));
-    // Pods of both blocks reach everything, on the same bridge and from afar.
+    // Pods in both blocks reach all pods, on the same bridge and on the other node.
     lab.assert_full(8, &[]);
     for node in ["n1", "n2"] {
         let plan = lab.ask(node, &["plan"]);
         assert_eq!(plan["steps"].as_array().map(Vec::len), Some(0), "{plan}");
     }
-    // Four are free in the second block, none in the first.
+    // Empty the second block. The node keeps it until enough addresses are free in the first block.
     for number in 6..=7 {
         lab.lab(&["pod", "rm", &format!("a{number}")]).ok();
     }
     for number in 4..=5 {
-        assert_eq!(lab.blocks("n2", "n1").len(), 4, "one may come again");
+        assert_eq!(lab.blocks("n2", "n1").len(), 4, "the empty block is kept for new pods");
         lab.lab(&["pod", "rm", &format!("a{number}")]).ok();
     }
     assert_eq!(lab.blocks("n2", "n1").len(), 4, "half a block is not free yet");
     lab.lab(&["pod", "rm", "a3"]).ok();
-    wait_until("the empty blocks are back", PATIENCE, || lab.blocks("n2", "n1").len() == 2);
+    wait_until("the empty blocks are released", PATIENCE, || lab.blocks("n2", "n1").len() == 2);
     lab.assert_full(3, &[]);
     for number in 3..=7 {
         lab.lab(&["pod", "add", &format!("a{number}"), "--node", "n1"]).ok();
@@ -72,14 +72,14 @@ fn a_reserved_block_is_its_nodes_whatever_happens_to_it() {
     assert!(lab.addresses("default/p2")[0].to_string().starts_with("10.99.200."));
     lab.assert_full(2, &[]);
 
-    // Over a restart, and over the loss of the lease.
+    // The reservation survives a restart and the expiry of the lease.
     lab.end_agent("n2", Signal::SIGKILL);
     end_lease(&lab, "n2");
     lab.start_healthy("n2");
     assert_eq!(lab.blocks("n1", "n2"), kept);
     lab.assert_full(2, &[]);
 
-    // Over the loss of the disk: another id has the name then.
+    // The reservation survives the loss of the disk, after which the node has the same name but a new ID.
     let id = lab.ask("n2", &["status"])["id"].clone();
     lab.end_agent("n2", Signal::SIGKILL);
     end_lease(&lab, "n2");
@@ -89,7 +89,7 @@ fn a_reserved_block_is_its_nodes_whatever_happens_to_it() {
     let wait_until_known = || wait_until("n1 knows it", PATIENCE, || lab.blocks("n1", "n2") == kept);
     wait_until_known();
 
-    // Over the node: taken out, and made anew when another one was there first.
+    // The reservation survives removing the node and creating it again, even if another node joins in between.
     lab.lab(&["pod", "rm", "p2"]).ok();
     lab.verb("n2", &["node", "leave"]).ok();
     lab.lab(&["node", "rm", "n2"]).ok();
@@ -97,7 +97,7 @@ fn a_reserved_block_is_its_nodes_whatever_happens_to_it() {
     lab.lab(&["node", "add", "n2"]).ok();
     wait_until_known();
     lab.lab(&["node", "add", "n3"]).ok();
-    wait_until("n1 knows that of n3", PATIENCE, || lab.blocks("n1", "n3") == ["10.99.10.0/24"]);
+    wait_until("n1 knows n3's block", PATIENCE, || lab.blocks("n1", "n3") == ["10.99.10.0/24"]);
     for (pod, node) in [("p2", "n2"), ("p3", "n3"), ("p4", "n4")] {
         lab.lab(&["pod", "add", pod, "--node", node]).ok();
     }
@@ -138,14 +138,14 @@ fn a_block_that_is_reserved_later_changes_hands_when_its_pods_are_gone() {
     lab.assert_full(2, &[]);
     for (pod, node) in [("p1", "n1"), ("p2", "n2")] {
         lab.lab(&["pod", "rm", pod]).ok();
-        wait_until("the block changes hands", PATIENCE, || {
+        wait_until("the previous owner releases the block", PATIENCE, || {
             let own = if node == "n1" { &first } else { &second };
             !lab.blocks("n1", node).contains(own)
         });
-        // Not from the block that is another's.
+        // The new pod must not get an address from the block that is reserved for the other node.
         lab.lab(&["pod", "add", pod, "--node", node]).ok();
     }
-    wait_until("both have what is reserved", PATIENCE, || {
+    wait_until("both nodes have their reserved blocks", PATIENCE, || {
         lab.blocks("n1", "n1").contains(&second) && lab.blocks("n1", "n2").contains(&first)
     });
     lab.assert_full(2, &[]);
@@ -166,7 +166,7 @@ fn pods_keep_the_family_whose_pool_goes() {
         let probes: Vec<Probe> = to.iter().map(|to| Probe::start(&from, *to, every)).collect();
         for (left, gone) in [(pools[0], "ipv6"), (pools[1], "ipv4")] {
             apply(left);
-            // The change has had the time to do harm.
+            // Give the change time to break connectivity, if it is going to.
             thread::sleep(Duration::from_millis(300));
             lab.assert_full(2, &["--family", gone]);
             lab.lab(&["pod", "add", "new", "--node", "n1"]).ok();
@@ -178,14 +178,14 @@ fn pods_keep_the_family_whose_pool_goes() {
             let outcome = probe.finish_after(100);
             assert!(outcome.lost.is_empty(), "{outcome:?}");
         }
-        // It goes with the last pod.
+        // The blocks of a removed pool are released when their last pod is deleted.
         assert_eq!(all_blocks(), 4);
         apply(pools[0]);
         for pod in ["p1", "p2"] {
             lab.lab(&["pod", "rm", pod]).ok();
         }
-        wait_until("the blocks of the other family are back", PATIENCE, || all_blocks() == 2);
-        wait_until("nothing leads there", PATIENCE, || {
+        wait_until("the IPv6 blocks are released", PATIENCE, || all_blocks() == 2);
+        wait_until("the IPv6 pod routes are gone", PATIENCE, || {
             !lab.on_node("n1", &["ip", "-6", "route", "show"]).contains("fd00:10:244:")
         });
     }
@@ -203,13 +203,14 @@ fn a_node_whose_address_changes_while_its_agent_is_stopped_keeps_its_block() {
         lab.ask("n2", &["peers"])[0]["address"] == "172.30.7.7"
     });
     assert_eq!(lab.blocks("n2", "n1"), before);
-    // The pod of before has its address still.
+    // The existing pod keeps its address.
     lab.assert_full(2, &[]);
     let fdb = lab.on_node("n2", &["bridge", "fdb", "show", "dev", "tartan.1"]);
     assert!(fdb.contains("172.30.7.7") && !fdb.contains("172.30.0.1"), "{fdb}");
 }
 
-/// Two networks on the same three nodes, one of the largest identifier.
+/// Tests two networks on the same three nodes, with the attachments `first` and `second`. The second network uses the largest
+/// VNI.
 #[track_caller]
 fn two_networks(first: &str, second: &str) {
     let set = format!("attachment={first}");
@@ -229,7 +230,7 @@ fn two_networks(first: &str, second: &str) {
     let links = lab.on_node("n1", &["ip", "-d", "link", "show", "tartan.16777215"]);
     assert!(links.contains("vxlan id 16777215 "), "{links}");
 
-    // What is another's is refused, and nothing changes.
+    // A network with a conflicting or invalid VNI or pool is rejected.
     let wrong = [
         (
             "{pools: [{cidr: 10.98.0.0/16}], vxlan: {vni: 16777215}}",
@@ -250,10 +251,10 @@ fn two_networks(first: &str, second: &str) {
         assert!(refused.stderr.contains(says), "{spec}: {refused:?}");
     }
 
-    // One of them goes while pods are in it, and comes again: the other one is not concerned.
+    // Delete one network while it has pods, and create it again. The other network must not be affected.
     lab.verb("n1", &["delete", "clusternetwork", "blue"]).ok();
     let is_shut = || lab.lab(&["matrix", "--network", "blue", "-o", "json"]).code == 1;
-    wait_until("its pods are shut", PATIENCE, is_shut);
+    wait_until("the network's pods are disconnected", PATIENCE, is_shut);
     for node in ["n1", "n2", "n3"] {
         wait_until("its device is gone", PATIENCE, || {
             !lab.on_node(node, &["ip", "-o", "link"]).contains("tartan.16777215")
@@ -267,7 +268,7 @@ fn two_networks(first: &str, second: &str) {
     for row in lab.ask("n1", &["endpoints"]).as_array().expect("rows") {
         assert_eq!(row["ready"], row["network"] == "default", "{row}");
     }
-    // Another kind, another identifier: nothing of before is left.
+    // Create the network again with another VNI. The previous VXLAN device must not remain.
     lab.apply("blue", &blue(77)).ok();
     lab.assert_full(3, &["--network", "blue"]);
     lab.assert_full(3, &["--network", "default"]);
@@ -303,7 +304,7 @@ fn a_switch_of_kind_and_numbers_leaves_nothing_of_before() {
         let asks = ["ip -o -d link", "ip route", "ip neighbor", "bridge fdb", "nft list ruleset"];
         let shown = || asks.map(|ask| lab.on_node(node, &ask.split(' ').collect::<Vec<_>>())).join("\n");
         let old = ["tartan.1:", "tartan0:", "10.244.", "dstport 8472"];
-        wait_until("nothing of before is left", PATIENCE, || {
+        wait_until("the previous configuration is removed", PATIENCE, || {
             let shown = shown();
             !old.iter().any(|word| shown.contains(word))
         });

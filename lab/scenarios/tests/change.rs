@@ -1,10 +1,10 @@
-//! The world changes under living pods.
+//! Tests of changes to networks, nodes and files while pods are running.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "a test fails by panicking"
 )]
 
 use std::fs;
@@ -20,7 +20,7 @@ fn eventually(what: &str, holds: impl FnMut() -> bool) {
     wait_until(what, Duration::from_secs(5), holds);
 }
 
-/// The blocks that a node knows of, in order.
+/// Returns the blocks that `n1` knows, as sorted "network block" strings.
 fn blocks(lab: &Lab) -> Vec<String> {
     let rows = lab.ask("n1", &["ipam"]);
     let rows = rows.as_array().expect("a list").clone();
@@ -33,35 +33,35 @@ fn blocks(lab: &Lab) -> Vec<String> {
 #[test]
 fn pools_change_and_blocks_go_back_when_their_pods_are_gone() {
     let lab = Lab::up("t-change", &["--nodes", "2", "--pods", "1"]);
-    // Two nodes have a block each, all of one range; which of them is chance.
+    // Each of the two nodes has one block within `range`. Which block a node gets is random.
     let all_in = |lab: &Lab, range: &str| {
         let blocks = blocks(lab);
         blocks.len() == 2 && blocks.iter().all(|block| block.starts_with(&format!("default {range}.")))
     };
     eventually("n1 knows both blocks", || all_in(&lab, "10.244"));
     lab.apply("default", "{pools: [{cidr: 10.50.0.0/16}]}").ok();
-    // Pods keep what they have, and new ones get the new.
+    // Existing pods keep their addresses, and new pods get addresses from the new pool.
     lab.assert_full(2, &[]);
     lab.lab(&["pod", "add", "new", "--node", "n1"]).ok();
     assert!(lab.addresses("default/new")[0].to_string().starts_with("10.50."));
     lab.assert_full(3, &[]);
-    // As long as they live nobody else gets their range.
+    // While the existing pods run, no other network can use the old range.
     let other = lab.apply("other", "{pools: [{cidr: 10.244.0.0/16}], vxlan: {vni: 2}}");
     assert_eq!(other.code, 2, "{other:?}");
     assert!(other.stderr.contains("still holds"), "{other:?}");
     lab.lab(&["pod", "rm", "p1"]).ok();
     lab.lab(&["pod", "rm", "p2"]).ok();
-    eventually("the old blocks are back", || all_in(&lab, "10.50"));
-    // And once more, there and back.
+    eventually("the old blocks are released", || all_in(&lab, "10.50"));
+    // Switch to the original pool and back again.
     lab.lab(&["pod", "rm", "new"]).ok();
     lab.apply("default", "{}").ok();
-    eventually("the newer blocks are back", || all_in(&lab, "10.244"));
+    eventually("the newer blocks are released", || all_in(&lab, "10.244"));
     lab.apply("default", "{pools: [{cidr: 10.50.0.0/16}]}").ok();
-    eventually("the old blocks are back again", || all_in(&lab, "10.50"));
+    eventually("the old blocks are released again", || all_in(&lab, "10.50"));
     lab.apply("other", "{pools: [{cidr: 10.244.0.0/16}], vxlan: {vni: 2}}").ok();
-    // The blocks of a network that is gone go back too.
+    // The blocks of a deleted network are released too.
     lab.verb("n1", &["delete", "clusternetwork", "other"]).ok();
-    eventually("no block of a network that is gone", || all_in(&lab, "10.50"));
+    eventually("the deleted network has no blocks", || all_in(&lab, "10.50"));
 }
 
 #[test]
@@ -78,7 +78,7 @@ fn what_a_network_says_changes_under_living_pods() {
         }
     }
     lab.verb("n1", &["delete", "clusternetwork", "default"]).ok();
-    eventually("the pods are shut", || lab.lab(&["matrix", "-o", "json"]).code == 1);
+    eventually("the pods are disconnected", || lab.lab(&["matrix", "-o", "json"]).code == 1);
     lab.apply("default", &format!("{{{pools}}}")).ok();
     lab.assert_full(2, &[]);
 }
@@ -102,7 +102,7 @@ fn a_node_that_stands_in_a_pool_harms_nobody_else() {
     let peers = lab.ask("n1", &["peers"]);
     let blocked = peers.as_array().expect("a list").iter().find(|row| row["node"] == "xb").expect("the node");
     assert!(blocked["blocked"].to_string().contains("10.244.9.9 is in pool"), "{peers}");
-    // It is no reason for a wait to fail.
+    // The blocked node must not make `apply` fail while it waits for the nodes.
     lab.apply("default", "{attachment: routed}").ok();
 }
 
@@ -115,14 +115,14 @@ fn an_agent_whose_name_is_taken_over_ends() {
     let store = format!("sqlite://{}", lab.file("store", "tartan.db").display());
     let (state, run, program) = (path("state"), path("run"), programs().join("tartand"));
     let pid = lab.agent("n1");
-    // Another machine of that name: the `outside` host.
+    // Start an agent with the same node name on another machine, the `outside` host.
     let mut taker = Command::new("ip")
         .args(["netns", "exec", &lab.netns_name("outside"), program.to_str().expect("text"), "--take-over"])
         .args(["--node-name", "n1", "--store", &store, "--state-dir", &state, "--run-dir", &run])
         .stderr(Stdio::null())
         .spawn()
         .expect("it starts");
-    wait_until("the agent of before ends", Duration::from_secs(12), || {
+    wait_until("the previous agent exits", Duration::from_secs(12), || {
         fs::metadata(format!("/proc/{pid}/ns/net")).is_err()
     });
     let log = fs::read_to_string(lab.file("n1", "tartand.log")).expect("a log");

@@ -1,10 +1,11 @@
-//! The whole of CNI: CHECK, GC, chains, several interfaces, addresses asked for, containers that come again.
+//! Tests of the CNI plugin: CHECK, GC, plugin chains, several interfaces, requested addresses, and containers that are added
+//! again.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "a test fails by panicking"
 )]
 
 use std::collections::BTreeSet;
@@ -17,7 +18,7 @@ use tartan_scenarios::{Container, Lab, Run, run_plugin, start_plugin, wait_until
 
 const CHECKED: &str = "1.1.0";
 
-/// A refusal's code, message and details.
+/// Asserts that the plugin failed, and returns the CNI error code, and the message followed by its details.
 #[track_caller]
 fn refusal(run: &Run) -> (u64, String) {
     assert_eq!(run.code, 1, "{run:?}");
@@ -91,7 +92,7 @@ fn a_check_knows_the_container_and_its_namespace() {
             container.call_with("CHECK", &[("prevResult", result.clone()), ("cniVersion", version.into())]);
         assert_eq!(run.code, 0, "{run:?}");
     }
-    // The same interface in another place.
+    // Check the same container and interface, but in another network namespace.
     result["interfaces"][1]["sandbox"] = other.netns().to_str().into();
     let mut conf = container.conf();
     conf["prevResult"] = result.clone();
@@ -113,7 +114,7 @@ fn a_gc_takes_what_is_not_listed_of_its_own_network_and_nothing_else() {
         made.iter().zip(lists).map(|(one, list)| one.beside("eth0", "default", list)).collect();
     let given: Vec<Vec<String>> = pods.iter().map(|pod| addresses(&pod.add())).collect();
     let listed = json!([{"containerID": pods[0].id(), "ifname": "eth0"}, {"containerID": pods[1].id(), "ifname": "net9"}]);
-    // Without a list nothing is taken away.
+    // GC without a list of valid attachments fails and removes nothing.
     assert_eq!(refusal(&pods[0].call_with("GC", &[])).0, 7);
     assert_eq!(refusal(&pods[0].call_with("GC", &[("cniVersion", "1.0.0".into())])).0, 1);
     assert_eq!(kept_endpoints(&lab).len(), 5);
@@ -122,22 +123,22 @@ fn a_gc_takes_what_is_not_listed_of_its_own_network_and_nothing_else() {
     let stays: BTreeSet<String> = kept_endpoints(&lab).into_iter().collect();
     let expected = [&pods[0], &pods[3]].map(|pod| format!("endpoint/{}/eth0", pod.id()));
     assert!(expected.iter().all(|key| stays.contains(key)) && stays.len() == 3, "{stays:?}");
-    // Those that stay still work, and those that went may come again.
+    // The remaining pods still work, and the removed pods can be added again.
     for pod in [&pods[0], &pods[3]] {
         assert!(
             pod.pings("eth0", "10.244.0.2"),
-            "a pod that was listed, or is another network's, is cut off"
+            "GC disconnected a pod that was listed or is in another network"
         );
     }
     assert!(!pods[1].pings("eth0", "10.244.0.2"));
     assert_eq!(pods[0].call_with("GC", &[("cni.dev/valid-attachments", listed)]).code, 0);
     let again = addresses(&pods[1].add());
-    assert!(!given.contains(&again), "an address was given again while others are fresh: {again:?}");
+    assert!(!given.contains(&again), "an address was reused while unused ones are left: {again:?}");
     for pod in [&pods[0], &pods[3]] {
         assert_eq!(pod.call_with("GC", &[("cni.dev/valid-attachments", Value::Null)]).code, 0);
     }
     assert_back(&lab, &before);
-    // The lab's own pod is of a network of the same runtime name as none of these.
+    // The lab's own pod remains, because its CNI network name differs from all those that GC ran for.
     assert_eq!(kept_endpoints(&lab).len(), 1);
 }
 
@@ -153,7 +154,7 @@ fn status_tells_when_the_pods_of_a_network_are_shut() {
     std::fs::write(&file, OTHER).expect("a file");
     lab.verb("n1", &["apply", "--wait", "-f", file.to_str().expect("text")]).ok();
     let container = Container::make(&lab, "n1", 1).into_network("other");
-    // The block is claimed meanwhile, and the ADD waits for it.
+    // The node may still be claiming a block. ADD waits for it.
     let result = container.add();
     assert_eq!(container.call("STATUS").0.code, 0);
     lab.verb("n1", &["delete", "clusternetwork", "other"]).ok();
@@ -168,7 +169,7 @@ fn status_tells_when_the_pods_of_a_network_are_shut() {
     assert_eq!(refusal(&container.call("STATUS").0).0, 50);
 }
 
-/// The routes of a result, without their next hops.
+/// Returns the destinations of the routes in a CNI result.
 fn routes(result: &Value) -> Vec<String> {
     let routes = result["routes"].as_array().expect("routes");
     routes.iter().map(|route| route["dst"].as_str().expect("text").to_string()).collect()
@@ -199,7 +200,7 @@ fn several_interfaces(attachment: &str) {
     assert_eq!(routes(&further), [""; 0]);
     far.add();
     let far_result = far_second.add();
-    // The kernel agrees with what the runtime was told.
+    // The kernel's routes match the results that the runtime received.
     for family in ["-4", "-6"] {
         let routes = first.ip(&format!("{family} route"));
         assert_eq!(routes.matches("default").count(), 1, "{routes}");
@@ -216,7 +217,7 @@ fn several_interfaces(attachment: &str) {
     assert!(reaches(), "both interfaces carry traffic between nodes");
     assert_eq!(check(&second, &result).code, 0);
     assert_eq!(check(&third, &further).code, 0);
-    // One is deleted, the others stay; also over a restart of the agent.
+    // Deleting one interface does not affect the others, even after the agent restarts.
     third.del();
     assert!(reaches());
     lab.lab(&["fault", "add", "kill", "n1"]).ok();
@@ -225,7 +226,7 @@ fn several_interfaces(attachment: &str) {
     first.del();
     let fars = addresses(&far_result);
     assert!(second.pings("net1", fars[0].split('/').next().expect("an address")));
-    // Who comes now finds no default route.
+    // The pod has no default route now, so the next interface gets one.
     assert_eq!(routes(&third.add()), ["0.0.0.0/0", "::/0"]);
     second.del();
     third.del();
@@ -277,7 +278,7 @@ fn addresses_can_be_asked_for() {
         let (code, said) = refusal(&ask(&containers[2], "args", ips));
         assert!(code == 7 && said.contains(expected), "{code} {said}");
     }
-    // It is kept like any other.
+    // A requested address is persisted across a restart, like any other.
     lab.lab(&["fault", "add", "kill", "n1"]).ok();
     lab.lab(&["fault", "clear"]).ok();
     assert_eq!(refusal(&ask(&containers[2], "args", json!(["10.244.0.78"]))).0, 7);
@@ -289,7 +290,7 @@ fn addresses_can_be_asked_for() {
     assert_nothing_left(&lab, &before);
 }
 
-/// Runs a plugin of Debian's for a container, in the node's namespace.
+/// Runs one of Debian's CNI plugins for a container, in the node's network namespace.
 fn other_plugin(lab: &Lab, container: &Container, command: &str, conf: &Value) -> Run {
     let ours = container.command(command);
     let node = format!("--net={}", lab.netns("n1").display());
@@ -308,7 +309,7 @@ fn it_works_before_and_behind_other_plugins() {
     for version in ["0.3.1", "0.4.0", "1.0.0"] {
         let container = Container::make(&lab, "n1", 1);
         let version_key = ("cniVersion", json!(version));
-        // Behind a plugin that makes an interface of another name.
+        // Run Tartan after a plugin that creates an interface with another name.
         let conf = json!({"cniVersion": version, "name": "tartan", "type": "ptp",
             "ipam": {"type": "static", "addresses": [{"address": "192.0.2.2/24", "gateway": "192.0.2.1"}]}});
         let other = container.beside("ptp0", "default", "tartan");
@@ -316,14 +317,14 @@ fn it_works_before_and_behind_other_plugins() {
         let ours =
             container.call_with("ADD", &[version_key.clone(), ("prevResult", before_us.clone())]).ok().json();
         let (theirs, links) = (&before_us["interfaces"], ours["interfaces"].as_array().expect("interfaces"));
-        assert_eq!(&json!(links[..2]), theirs, "what was made before is passed on");
+        assert_eq!(&json!(links[..2]), theirs, "the previous plugin's interfaces are passed on");
         let eth0 = links.iter().position(|link| link["name"] == "eth0").expect("our interface");
         assert_eq!(ours["ips"][0], before_us["ips"][0]);
         let of_ours: Vec<&Value> =
             ours["ips"].as_array().expect("ips").iter().filter(|ip| ip["interface"] == eth0).collect();
         assert_eq!(of_ours.len(), 2, "{ours}");
         assert_eq!(of_ours.iter().all(|ip| ip.get("version").is_some()), version < "1.0.0", "{ours}");
-        // Before one that changes the interface.
+        // Run a plugin after Tartan that modifies the interface.
         let tuning = json!({"cniVersion": version, "name": "tartan", "type": "tuning",
             "sysctl": {"net.core.somaxconn": "500"}, "prevResult": ours});
         let result = other_plugin(&lab, &container, "ADD", &tuning).ok().json();
@@ -335,7 +336,7 @@ fn it_works_before_and_behind_other_plugins() {
             tuning["prevResult"] = result.clone();
             other_plugin(&lab, &container, "CHECK", &tuning).ok();
         }
-        // An interface that is there already is told from one that is not.
+        // ADD fails if `prevResult` already contains the interface.
         let again = container.call_with("ADD", &[version_key.clone(), ("prevResult", result.clone())]);
         let (code, said) = refusal(&again);
         assert!(code == 7 && said.contains("already created eth0 in this container"), "{code} {said}");
@@ -353,13 +354,14 @@ fn a_container_that_comes_again_in_another_namespace_is_added_anew() {
         let before = state(&lab);
         let container = Container::make(&lab, "n1", 1);
         container.add();
-        // Twice in one namespace is the runtime's mistake; the first stays.
+        // A second ADD in the same namespace is an error of the runtime. The first interface stays.
         assert_eq!(refusal(&container.call("ADD").0).0, 7);
-        // Its namespace vanished, nobody deleted it, and it is started again.
+        // The namespace disappears without a DEL, and the container is started again.
         container.renew();
         let second = container.add();
         assert!(container.pings("eth0", &lab.addresses("default/p1")[0].to_string()));
-        // It is started again elsewhere, and the old namespace is still there: there can be but one.
+        // The container is started in a new namespace while the old one still exists. The new interface must replace the old
+        // one.
         let elsewhere = Container::make(&lab, "n1", 2);
         let (run, _) =
             run_plugin(container.command("ADD").env("CNI_NETNS", elsewhere.netns()), &container.conf());
@@ -380,7 +382,7 @@ fn a_del_is_done_as_often_as_it_is_asked_for() {
     never.del();
     container.add();
     let given = addresses(&other.add());
-    // With a namespace that is another's, with none, and all at once.
+    // DEL succeeds with another container's namespace, without a namespace, and when it is called concurrently.
     let (run, _) = run_plugin(container.command("DEL").env("CNI_NETNS", other.netns()), &container.conf());
     run.ok();
     let (run, _) = run_plugin(container.command("DEL").env_remove("CNI_NETNS"), &container.conf());
@@ -412,7 +414,8 @@ fn an_agent_that_restarts_is_waited_for() {
     assert_nothing_left(&lab, &before);
 }
 
-/// The runtime need not ask again, and may do so without a namespace, as Kubernetes does.
+/// A DEL while the agent is down is completed by the next agent. The runtime does not have to repeat it, but may repeat it
+/// without a namespace, as Kubernetes does.
 #[test]
 fn a_del_without_an_agent_is_done_by_the_next_one() {
     let lab = Lab::up("t-cni", &["--nodes", "1", "--pods", "0"]);
@@ -430,11 +433,11 @@ fn a_del_without_an_agent_is_done_by_the_next_one() {
     assert_nothing_left(&lab, &before);
 }
 
-/// Whether a plugin is connected to the agent and sleeps until that answers.
+/// Returns true if the plugin has connected to the agent and is waiting for the reply.
 fn has_asked(lab: &Lab, plugin: &Child) -> bool {
     let of_plugin = |file| std::fs::read_to_string(format!("/proc/{}/{file}", plugin.id())).expect("it runs");
     let folder = lab.file("n1", "").display().to_string();
-    // The agent's end of a connection is in the network namespace of who asks (`unix_stream_connect`, net/unix/af_unix.c).
+    // The agent's end of the connection appears in the client's network namespace (`unix_stream_connect`, net/unix/af_unix.c).
     of_plugin("net/unix").contains(&folder) && of_plugin("stat").contains(") S ")
 }
 
@@ -445,11 +448,11 @@ fn a_plugin_that_was_killed_gets_nothing() {
     let agent = nix::unistd::Pid::from_raw(lab.agent("n1"));
     let signal = |signal| nix::sys::signal::kill(agent, signal).expect("the agent is there");
     let container = Container::make(&lab, "n1", 1);
-    // The agent sleeps while a runtime loses patience with an ADD, kills the plugin and deletes.
+    // While the agent is paused, the runtime times out on an ADD, kills the plugin, and sends DEL.
     signal(nix::sys::signal::Signal::SIGSTOP);
     let asked = |command| {
         let plugin = start_plugin(&mut container.command(command), &container.conf());
-        wait_until("the plugin has asked", Duration::from_secs(5), || has_asked(&lab, &plugin));
+        wait_until("the plugin has sent its request", Duration::from_secs(5), || has_asked(&lab, &plugin));
         plugin
     };
     let mut add = asked("ADD");

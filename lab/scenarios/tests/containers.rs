@@ -1,10 +1,11 @@
-//! Real containers, started by Debian's podman on Tartan's configuration list; `docs/guides/podman.md` says it to people.
+//! Tests with real containers, which Debian's podman starts with Tartan's CNI configuration. The user guide is
+//! `docs/guides/podman.md`.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "a test fails by panicking"
 )]
 
 use std::fs;
@@ -22,11 +23,11 @@ use serde_json::{Value, json};
 use tartan_kernel::netns;
 use tartan_scenarios::{Lab, Probe, Run, holds_within, lock, run_command, wait_until};
 
-/// How long an answer may take.
+/// Timeout for connecting and for reading a response.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Gives this thread, and what it starts, an empty /run and /var/lib, and control groups of which nothing is left out:
-/// podman and CNI's library write to places of the machine that no setting moves.
+/// Moves this thread and its children into a mount namespace with an empty /run, an empty /var/lib, and a pure cgroup v2
+/// hierarchy. podman and the CNI library write to host paths that cannot be configured.
 fn own_mounts() {
     unshare(CloneFlags::CLONE_NEWNS).expect("root may make a mount namespace");
     let set = |what: Option<&str>, at: &str, flags| {
@@ -35,12 +36,12 @@ fn own_mounts() {
     set(None, "/", MsFlags::MS_REC | MsFlags::MS_PRIVATE);
     set(Some("tmpfs"), "/run", MsFlags::empty());
     set(Some("tmpfs"), "/var/lib", MsFlags::empty());
-    // crun refuses a machine that has both versions of control groups.
+    // crun refuses to run on a machine that mounts both cgroup v1 and v2.
     set(Some("cgroup2"), "/sys/fs/cgroup", MsFlags::empty());
     fs::create_dir("/run/lock").expect("a new /run is empty");
 }
 
-/// Podman on a node of a lab, with folders of its own.
+/// podman on a lab node, with its own configuration and storage directories.
 struct Podman<'a> {
     lab: &'a Lab,
     node: &'static str,
@@ -54,7 +55,7 @@ impl<'a> Podman<'a> {
         let podman = Podman { lab, node, folder };
         let text = fs::read_to_string(lab.file(node, "cni/net.d/10-tartan.conflist")).expect("the list");
         let mut list: Value = serde_json::from_str(&text).expect("JSON");
-        // What Debian 12's podman speaks.
+        // Debian 12's podman supports CNI only up to this version.
         list["cniVersion"] = "1.0.0".into();
         list["plugins"][0]["capabilities"] = json!({"portMappings": true});
         podman.write("net.d/10-tartan.conflist", &list.to_string());
@@ -85,7 +86,7 @@ impl<'a> Podman<'a> {
         fs::write(self.folder.join(name), text).expect("a file");
     }
 
-    /// `podman …` on the node. It stays in our mount namespace, where its containers are.
+    /// Runs `podman …` in the node's network namespace. It stays in the test's mount namespace, where its containers are.
     fn podman(&self, args: &[&str]) -> Run {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net={}", self.lab.netns(self.node).display())).arg("podman").args(args);
@@ -103,7 +104,7 @@ impl<'a> Podman<'a> {
         self.podman(&[&before, options, &after].concat()).ok();
     }
 
-    /// A root file system made on the spot: no registry is asked.
+    /// Builds a busybox root file system, so that no registry is needed.
     fn make_root(&self, name: &str) -> PathBuf {
         let root = self.folder.join(format!("{name}.root"));
         for folder in ["bin", "dev", "etc", "proc", "run", "sys", "tmp"] {
@@ -117,7 +118,7 @@ impl<'a> Podman<'a> {
         root
     }
 
-    /// What podman says of a container's network.
+    /// Returns a container's `NetworkSettings` from `podman inspect`.
     #[track_caller]
     fn network(&self, name: &str) -> Value {
         self.podman(&["inspect", name, "--format", "{{json .NetworkSettings}}"]).ok().json()
@@ -144,7 +145,7 @@ impl Drop for Podman<'_> {
     }
 }
 
-/// A pod or container, as others meet it.
+/// The name, network namespace and addresses of a pod or container.
 struct Place {
     name: String,
     netns: PathBuf,
@@ -162,7 +163,8 @@ impl Place {
     }
 }
 
-/// What answers on TCP at an address, asked from within a namespace: a web server, or a responder of the lab.
+/// Sends an HTTP request from the namespace `from`, and returns the response. The server is a web server or a lab pod's
+/// responder.
 #[track_caller]
 fn ask(from: &Path, to: SocketAddr) -> String {
     let netns = netns::open(from).expect("a namespace");
@@ -172,7 +174,7 @@ fn ask(from: &Path, to: SocketAddr) -> String {
     stream.set_read_timeout(Some(PATIENCE)).expect("a time");
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n").expect("to ask");
     let mut answer = String::new();
-    // A web server's last word may be a reset; what it said before counts.
+    // Ignore errors: the server may end with a reset, and the data before it is still valid.
     let _ = stream.read_to_string(&mut answer);
     answer
 }
@@ -188,7 +190,7 @@ fn assert_all_reach_all(places: &[Place]) {
     }
 }
 
-/// The pods that a node's agent knows, each with its addresses.
+/// Returns the pods that a node's agent manages, with their addresses.
 fn endpoints(lab: &Lab, node: &str) -> Vec<(String, Vec<IpAddr>)> {
     let rows = lab.ask(node, &["endpoints"]);
     let row = |row: &Value| {
@@ -213,10 +215,11 @@ fn assert_in_blocks(lab: &Lab, node: &str, place: &Place) {
     }
 }
 
-/// What containers must give back.
+/// Returns the state that removing the containers must restore: IPAM data, the node's addresses, and the number of network
+/// namespaces.
 fn state(lab: &Lab, node: &str) -> (Value, String, usize) {
     let namespaces = fs::read_dir("/run/netns").expect("namespaces").count();
-    // The uplink's own address is being checked for a second twin at first.
+    // The uplink's address is tentative at first, until duplicate address detection ends.
     let addresses = lab.on_node(node, &["ip", "-o", "address"]).replace(" tentative", "");
     (lab.ask(node, &["ipam"]), addresses, namespaces)
 }
@@ -246,7 +249,7 @@ fn containers_reach_pods_and_each_other_through_restarts_and_leave_nothing() {
         let target = places[3].addresses[0].to_string();
         let said = first.podman(&["exec", "web", "nc", &target, "80"]).ok().stdout;
         assert_eq!(said, format!("default/p2 {}\n", places[0].addresses[0]));
-        // The node's port leads to the container, from wherever it is called.
+        // The published port reaches the container from every kind of client.
         let node: IpAddr = lab.lab(&["status", "-o", "json"]).ok().json()["nodes"][0]["address"]
             .as_str()
             .expect("text")
@@ -273,7 +276,7 @@ fn containers_reach_pods_and_each_other_through_restarts_and_leave_nothing() {
         let probes: Vec<Probe> = probes.collect();
         nodes.iter().for_each(|node| drop(lab.lab(&["fault", "add", "kill", node]).ok()));
         assert_all_reach_all(&places);
-        // Traffic as it goes without an agent.
+        // Let the probes run for a while without an agent.
         std::thread::sleep(Duration::from_millis(300));
         lab.lab(&["fault", "clear"]).ok();
         for probe in probes {
@@ -289,7 +292,7 @@ fn containers_reach_pods_and_each_other_through_restarts_and_leave_nothing() {
         first.podman(&["rm", "-f", "-t", "0", "web"]).ok();
         second.podman(&["rm", "-f", "-t", "0", "db"]).ok();
         let after = nodes.map(|node| {
-            // Links go together, soon after: `tartan plan` is empty then.
+            // The agent deletes links in a batch shortly afterwards. Wait until `tartan plan` is empty.
             wait_for_no_plan(&lab, node);
             state(&lab, node)
         });
@@ -297,7 +300,7 @@ fn containers_reach_pods_and_each_other_through_restarts_and_leave_nothing() {
     }
 }
 
-/// Waits until nothing is left to do on a node.
+/// Waits until a node's agent has no pending changes.
 #[track_caller]
 fn wait_for_no_plan(lab: &Lab, node: &str) {
     let plan = || lab.ask(node, &["plan"]);

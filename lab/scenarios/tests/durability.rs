@@ -1,10 +1,10 @@
-//! What is on the disk when: nothing waits for it on the way of an ADD; block claims and the node's id do.
+//! Tests of when the agent syncs to disk: never during a CNI ADD, but always for block claims and the node's ID.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "a test fails by panicking"
 )]
 
 use std::path::{Path, PathBuf};
@@ -16,10 +16,10 @@ use nix::unistd::Pid;
 use tartan_scenarios::before::{addresses, kept_endpoints};
 use tartan_scenarios::{Container, Lab, programs, wait_until, wait_until_traced};
 
-/// The calls that wait for a disk.
+/// The system calls to trace: those that sync to disk, and `rename`.
 const SYNCS: &str = "trace=fsync,fdatasync,sync_file_range,msync,sync,syncfs,rename";
 
-/// Strace on a running agent, with the names of the files behind its descriptors.
+/// An strace process attached to a running agent. Its output shows the file name of each descriptor.
 struct Trace {
     strace: Child,
     file: PathBuf,
@@ -45,12 +45,12 @@ impl Trace {
     }
 }
 
-/// The lines in which a thread waits for this file's disk.
+/// Returns the trace lines in which a thread syncs `file`.
 fn syncs<'a>(trace: &'a str, file: &'a str) -> impl Iterator<Item = &'a str> {
     trace.lines().filter(move |line| line.contains("sync(") && line.contains(file))
 }
 
-/// The id of the thread of an agent by its name.
+/// Returns the ID of the agent's thread with this name.
 fn thread(agent: i32, name: &str) -> String {
     let tasks = std::fs::read_dir(format!("/proc/{agent}/task")).expect("its threads");
     let named =
@@ -67,7 +67,7 @@ fn an_add_waits_for_no_disk_and_is_kept_all_the_same() {
     let trace = Trace::attach(agent, folder.path().join("trace"));
     let mover = thread(agent, "records-log");
     let container = Container::make(&lab, "n1", 0);
-    // Enough for the log to be moved into the file more than once.
+    // Write enough for SQLite to checkpoint its write-ahead log more than once.
     for _ in 0..100 {
         container.add();
         container.del();
@@ -81,9 +81,9 @@ fn an_add_waits_for_no_disk_and_is_kept_all_the_same() {
     assert!(own.is_empty(), "the event loop waited for the disk:\n{own:#?}");
     assert!(
         syncs(&trace, "records.db").next().is_some(),
-        "the log is moved at times, by its own thread:\n{trace}"
+        "a separate thread must checkpoint the log:\n{trace}"
     );
-    // Killed right after the last answer; nothing is forgotten and nothing is given again.
+    // The agent was killed right after its last reply. It must lose no endpoint, and assign no address twice.
     lab.lab(&["fault", "clear"]).ok();
     assert_eq!(kept_endpoints(&lab).len(), 5);
     let again = addresses(&container.add());
@@ -163,6 +163,6 @@ fn a_new_nodes_id_is_on_the_disk_before_it_is_used() {
         found.unwrap_or_else(|| panic!("no {what} in\n{trace}"))
     };
     let (file, name, place) = (at("sync(*node.json.new"), at("rename(*node.json"), at("sync(*/state>"));
-    // The file, then its name, then the folder that has the name.
+    // The required order is: sync the file, rename it, and sync the directory.
     assert!(file < name && name < place, "{file} {name} {place}:\n{trace}");
 }

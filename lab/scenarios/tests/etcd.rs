@@ -1,10 +1,10 @@
-//! A cluster on etcd: whatever becomes of the store, no packet is lost and nothing is forgotten.
+//! Tests that a cluster on etcd loses no packets and no data when etcd fails, is wiped or is restored.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "a test fails by panicking"
 )]
 
 use std::fs;
@@ -16,16 +16,16 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tartan_scenarios::{Lab, Probes, wait_until};
 
-/// How long the issue says that etcd is away.
+/// How long etcd stays down in the outage test.
 const OUTAGE: Duration = Duration::from_secs(20);
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Probes between all pods while the store suffers.
+/// Starts probes between all the given pods, to run during a store failure.
 fn probes(lab: &Lab, pods: &[&str]) -> Probes {
     Probes::between_all(lab, pods, Duration::from_millis(10))
 }
 
-/// The process of a member of the lab's etcd.
+/// Returns the PID of a member of the lab's etcd cluster.
 fn member(lab: &Lab, number: usize) -> Pid {
     let text = fs::read_to_string(lab.file("store", &format!("etcd-{number}.pid"))).expect("a pid file");
     Pid::from_raw(text.trim().parse().expect("a pid"))
@@ -41,17 +41,17 @@ fn an_outage_changes_nothing_in_the_kernel_and_agents_that_start_in_it_wait() {
     let start = Instant::now();
     lab.lab(&["store", "stop"]).ok();
 
-    // An agent that goes on adds pods from its block and removes them, without the store.
+    // A running agent can add pods from its block, and remove pods, without the store.
     lab.lab(&["pod", "rm", "spare"]).ok();
     lab.lab(&["pod", "add", "late", "--node", "n2"]).ok();
     let words = "cannot reach etcd at 172.30.255.254:2379";
-    wait_until("n2 misses etcd", PATIENCE, || lab.status("n2")["reasons"].to_string().contains(words));
+    wait_until("n2 reports that etcd is unreachable", PATIENCE, || lab.status("n2")["reasons"].to_string().contains(words));
     let status = lab.status("n2");
     assert_eq!((&status["store"]["connected"], &status["healthy"]), (&false.into(), &false.into()));
     let applied = lab.verb("n1", &["get", "ClusterNetwork"]);
     assert_eq!(applied.code, 3, "{applied:?}");
 
-    // One that starts now comes up and serves what it can.
+    // An agent that starts during the outage can remove pods, but cannot add any.
     lab.end_agent("n2", Signal::SIGKILL);
     lab.start_agent("n2");
     assert_eq!(lab.verb("n2", &["status"]).code, 1);
@@ -63,7 +63,8 @@ fn an_outage_changes_nothing_in_the_kernel_and_agents_that_start_in_it_wait() {
         "{refused:?}"
     );
     sleep(OUTAGE.saturating_sub(start.elapsed()));
-    // Before it knows everything, an agent removes no entries; those of pods that it has shut do no harm.
+    // An agent removes no kernel entries before its initial sync. Ignore the leftover neighbor entries of deleted pods, which
+    // are harmless.
     let ways = |text: &String| -> Vec<String> {
         text.lines().filter(|line| !line.contains(" dev tartan0 lladdr ")).map(str::to_owned).collect()
     };
@@ -86,8 +87,8 @@ fn a_wiped_store_and_one_that_is_restored_get_back_what_they_lost() {
     let probes = probes(&lab, &["p1", "p2", "p3"]);
 
     lab.lab(&["store", "wipe"]).ok();
-    wait_until("everything is put back", PATIENCE, || {
-        // Three nodes, three blocks of each family, three pods, and a network with its transport.
+    wait_until("all keys are restored", PATIENCE, || {
+        // The keys are three nodes, three blocks of each family, three pods, and a network with its transport.
         lab.etcd_keys("").len() == 14
     });
     lab.wait_until_healthy(&["n1", "n2", "n3"]);
@@ -96,7 +97,7 @@ fn a_wiped_store_and_one_that_is_restored_get_back_what_they_lost() {
     assert_eq!(["n1", "n2", "n3"].map(|node| lab.ways(node)), before);
     assert_eq!(lab.ask("n1", &["ipam"]), ipam);
 
-    // A snapshot of now; what comes later is not in it.
+    // Take a snapshot. The node and the network that are added next are not in it.
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("snapshot");
     let file = file.to_str().expect("text");
@@ -115,7 +116,7 @@ fn a_wiped_store_and_one_that_is_restored_get_back_what_they_lost() {
     wait_until("what came after the snapshot is back", PATIENCE, || {
         lab.etcd_keys("network/").contains(&"network/late".into()) && lab.etcd_keys("node/").len() == 4
     });
-    // Who comes now learns all of it from the store.
+    // A node that joins now learns everything from the store.
     lab.join("n5", "p5", 5);
     probes.assert_none_lost(200);
 }
@@ -138,29 +139,29 @@ fn who_sees_a_wipe_late_puts_no_deleted_network_back_and_who_died_before_it_can_
     let late = Pid::from_raw(lab.agent("n2"));
     kill(late, Signal::SIGSTOP).expect("the agent is there");
     lab.lab(&["store", "wipe"]).ok();
-    wait_until("n1 has put back what it knows", PATIENCE, || lab.etcd_keys("network/").len() == 2);
+    wait_until("n1 has restored its entries", PATIENCE, || lab.etcd_keys("network/").len() == 2);
     lab.verb("n1", &["delete", "ClusterNetwork", "red"]).ok();
     assert!(lab.verb("n1", &["node", "leave", "n3"]).stderr.contains("may be alive"));
     kill(late, Signal::SIGCONT).expect("the agent is there");
-    wait_until("n2 has put back what is its", PATIENCE, || lab.etcd_keys("node/").len() == 2);
-    wait_until("red goes", PATIENCE, || !has_red("n1") && !has_red("n2"));
+    wait_until("n2 has restored its own entries", PATIENCE, || lab.etcd_keys("node/").len() == 2);
+    wait_until("network red is removed", PATIENCE, || !has_red("n1") && !has_red("n2"));
     assert_eq!(lab.etcd_keys("network/"), ["network/default"]);
 
-    assert!(!lab.blocks("n2", "n3").is_empty(), "from memory");
+    assert!(!lab.blocks("n2", "n3").is_empty(), "n2 still knows n3's blocks from memory");
     let mut left = lab.verb("n1", &["node", "leave", "n3", "-o", "json"]);
-    wait_until("it is known to be dead", PATIENCE, || {
+    wait_until("n3 is known to be down", PATIENCE, || {
         left = lab.verb("n1", &["node", "leave", "n3", "-o", "json"]);
         left.code == 0
     });
     assert_eq!(left.json()["node"], "n3");
-    wait_until("both have forgotten it", PATIENCE, || {
+    wait_until("n1 and n2 have removed n3", PATIENCE, || {
         let knows = |node: &str| lab.ask(node, &["nodes"]).as_array().is_some_and(|rows| rows.len() > 2);
         !["n1", "n2"].into_iter().any(|node| knows(node) || !lab.blocks(node, "n3").is_empty())
     });
     lab.wait_until_healthy(&["n1", "n2"]);
     assert_eq!((lab.etcd_keys("node/").len(), lab.etcd_keys("block/").len()), (2, 2));
     assert_eq!(lab.verb("n1", &["node", "leave", "n3"]).code, 1);
-    // It may come back.
+    // The removed node can join again.
     lab.lab(&["fault", "clear"]).ok();
     lab.wait_until_healthy(&["n1", "n2", "n3"]);
 }
@@ -168,16 +169,16 @@ fn who_sees_a_wipe_late_puts_no_deleted_network_back_and_who_died_before_it_can_
 #[test]
 fn an_idle_agent_that_was_away_at_a_wipe_takes_its_own_block_again() {
     let lab = Lab::up("t-etcd-idle", &["--store", "etcd", "--nodes", "2", "--pods", "0"]);
-    // A block that it would not choose: it has two then, and gives the later one back.
+    // Assign n2 a block that it would not choose itself. It then has two blocks, and releases the higher one.
     let id = lab.status("n2")["id"].as_str().expect("text").to_owned();
     let other = if lab.blocks("n1", "n1") == ["10.244.0.0/24"] { 1 } else { 0 };
     let key = format!("/tartan/entry/block/default/10.244.{other}.0-24");
     lab.etcdctl(&["put", &key, &format!("{{\"node\":\"{id}\"}}")]);
     let given = [format!("10.244.{other}.0/24")];
-    wait_until("it has given the other back", PATIENCE, || lab.blocks("n1", "n2") == given);
+    wait_until("n2 has released its original block", PATIENCE, || lab.blocks("n1", "n2") == given);
     lab.lab(&["fault", "add", "kill", "n2"]).ok();
     lab.lab(&["store", "wipe"]).ok();
-    wait_until("n1 has put back what it knows", PATIENCE, || {
+    wait_until("n1 has restored its entries", PATIENCE, || {
         lab.etcd_keys("network/").len() == 1 && lab.etcd_keys("block/").len() == 1
     });
     lab.lab(&["fault", "clear"]).ok();
@@ -187,7 +188,7 @@ fn an_idle_agent_that_was_away_at_a_wipe_takes_its_own_block_again() {
     assert_eq!(blocks, [format!("block/default/10.244.{other}.0-24")]);
 }
 
-/// Puts the state of a snapshot where etcd will look for its data.
+/// Replaces etcd's data directory with the contents of a snapshot.
 fn restore(lab: &Lab, snapshot: &str, data: &PathBuf) {
     fs::remove_dir_all(data).expect("old data");
     let peer = "http://172.30.255.254:2380";
@@ -218,7 +219,7 @@ fn three_members_lose_their_leader_and_nobody_notices() {
     );
     let before = ["n1", "n2", "n3"].map(|node| lab.ways(node));
     let probes = probes(&lab, &["p1", "p2", "p3"]);
-    // The fifth field says whether a member leads.
+    // The fifth field of `etcdctl endpoint status` says whether the member is the leader.
     let leads = |number: &usize| {
         let endpoint = format!("http://172.30.255.254:{}", 2369 + 10 * number);
         let command = ["env", "ETCDCTL_API=3", "etcdctl", "--endpoints", &endpoint, "endpoint", "status"];
@@ -239,7 +240,7 @@ fn three_members_lose_their_leader_and_nobody_notices() {
     probes.assert_none_lost(200);
 }
 
-/// A11: as many agents as will, and fewer blocks than they.
+/// Acceptance check A11, with more agents than blocks.
 #[test]
 fn ten_agents_that_race_for_eight_blocks_get_one_or_say_why_and_none_ends() {
     let lab = Lab::up("t-etcd-race", &["--store", "etcd", "--nodes", "10", "--pods", "0"]);
@@ -266,20 +267,20 @@ fn ten_agents_that_race_for_eight_blocks_get_one_or_say_why_and_none_ends() {
     wait_until("all blocks have an owner", PATIENCE, || owners("few").len() == 8);
     let mut with = owners("few");
     with.dedup();
-    assert_eq!(with.len(), 8, "nobody has two: {with:?}");
+    assert_eq!(with.len(), 8, "no node has two blocks: {with:?}");
     for node in nodes.iter().filter(|node| !with.contains(node)) {
-        wait_until("who has none says so", PATIENCE, || {
+        wait_until("a node without a block reports it", PATIENCE, || {
             lab.status(node)["reasons"].to_string().contains("network few: its ipv4 pools have no free block")
         });
     }
     let now: Vec<i32> = nodes.iter().map(|node| lab.agent(node)).collect();
     assert_eq!(now, agents);
     for agent in agents {
-        kill(Pid::from_raw(agent), None).expect("the agent lives");
+        kill(Pid::from_raw(agent), None).expect("the agent is running");
     }
 }
 
-/// A15 and A16.
+/// Acceptance checks A15 (revoked lease) and A16 (compaction).
 #[test]
 fn a_revoked_lease_is_taken_again_and_a_compaction_behind_the_watch_is_caught_up_with() {
     let lab = Lab::up("t-etcd-lease", &["--store", "etcd", "--nodes", "2", "--pods", "1"]);
@@ -302,7 +303,7 @@ fn a_revoked_lease_is_taken_again_and_a_compaction_behind_the_watch_is_caught_up
     wait_until("the lease is taken again", PATIENCE, || created() > Some(first) && alive() == held);
     lab.wait_until_healthy(&["n1", "n2"]);
 
-    // An agent that is held still while its connection goes and the store forgets what it has not seen.
+    // Pause an agent, break its connection by restarting etcd, and compact away a change that it has not seen.
     let stopped = Pid::from_raw(agents[1]);
     kill(stopped, Signal::SIGSTOP).expect("the agent is there");
     lab.lab(&["store", "stop"]).ok();

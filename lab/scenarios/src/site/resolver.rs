@@ -9,12 +9,12 @@ use tartan_vm::Machine;
 
 const HEADER: usize = 12;
 const NAME: &[u8] = b"\x07outside\x07example\x00";
-/// Type A, class IN.
+/// The type and class fields of a DNS record: type A, class IN.
 const ADDRESS: [u8; 4] = [0, 1, 0, 1];
-/// The answer after its type and class: a TTL of 0, and the address 203.0.113.7.
+/// The rest of the answer record after its type and class: a TTL of 0, the data length, and the address 203.0.113.7.
 const DATA: [u8; 10] = [0, 0, 0, 0, 0, 4, 203, 0, 113, 7];
 
-/// Listens on port 53 of all addresses of a machine, until the test's process ends.
+/// Serves DNS on port 53 of all addresses of a machine, until the test process exits.
 pub(super) fn start(machine: &Machine) {
     let namespace = netns::open(&machine.path("/proc/1/ns/net")).expect("the machine's network");
     let socket = netns::run_in(namespace.as_fd(), || UdpSocket::bind("0.0.0.0:53")).expect("a thread");

@@ -1,4 +1,4 @@
-//! Damages of the kernel's state, and packets that must not pass.
+//! Acceptance tests for the repair of damaged kernel state, and for packets that must be dropped.
 
 use std::net::{IpAddr, UdpSocket};
 
@@ -6,11 +6,11 @@ use tartan_scenarios::{Place, inside};
 
 use crate::stand::Stand;
 
-/// The overlay's device and its port.
+/// The overlay's VXLAN device and its UDP port.
 const DEVICE: &str = "tartan.1";
 const PORT: u16 = 8472;
 
-/// The way from the first node to the second node's pod, as the kernel has it: what damages are compared with.
+/// Returns the first node's kernel entries that lead to other nodes' pods: IPv4 routes, IPv6 routes, neighbors and FDB entries.
 fn way(stand: &Stand) -> [String; 4] {
     let lines = |command: &str, word: &str| {
         let text = stand.node("n1", command);
@@ -26,14 +26,14 @@ fn way(stand: &Stand) -> [String; 4] {
     ]
 }
 
-/// Does a damage, and says how long until all is as it was.
+/// Runs commands that damage the first node's kernel state, and returns the repair time as text.
 fn damaged(stand: &Stand, commands: &[String]) -> String {
     let before = way(stand);
     assert!(before.iter().all(|lines| !lines.is_empty()), "{before:?}");
     for command in commands {
         stand.node("n1", command);
     }
-    stand.until("the way is as it was", || way(stand) == before)
+    stand.until("the kernel entries are restored", || way(stand) == before)
 }
 
 pub(crate) fn one_entry(stand: &Stand) -> String {
@@ -56,7 +56,7 @@ pub(crate) fn device_deleted(stand: &Stand) -> String {
     damaged(stand, &[format!("ip link del {DEVICE}")])
 }
 
-/// The largest packet passes whole in each family, and one byte more does not.
+/// Checks in each family that a packet of MTU size passes unfragmented, and that a packet one byte larger does not.
 pub(crate) fn mtu_fits(stand: &Stand) -> String {
     let mtu: u32 = stand.pod("p1", "cat /sys/class/net/eth0/mtu").ok().stdout.trim().parse().unwrap();
     for address in stand.addresses("p2") {
@@ -70,7 +70,8 @@ pub(crate) fn mtu_fits(stand: &Stand) -> String {
     format!("{mtu} in both")
 }
 
-/// While an agent lives its tables refuse it; while it is dead it succeeds, and they are back before it serves.
+/// Checks that a restarted agent restores its nftables tables before it serves requests. The agent is killed first, because
+/// `nft flush ruleset` cannot remove the tables of a running agent.
 pub(crate) fn flushed(stand: &Stand) -> String {
     let tables = || {
         let text = stand.node("n1", "nft list tables");
@@ -86,7 +87,7 @@ pub(crate) fn flushed(stand: &Stand) -> String {
     "back before it serves".into()
 }
 
-/// A datagram for a pod in VXLAN arrives when a node sends it, and not when the host beyond the router does.
+/// Checks that a VXLAN packet for a pod is delivered if a node sends it, and dropped if the outside host sends it.
 pub(crate) fn forged(stand: &Stand) -> String {
     let node = Place::node(&stand.lab, "n1");
     let pod = Place::pod(&stand.lab, "p1");
@@ -99,14 +100,14 @@ pub(crate) fn forged(stand: &Stand) -> String {
         sender.send_to(&frame, (node.address, PORT)).expect("to send");
         receiver.recv(&mut [0; 64]).is_ok()
     };
-    assert!(arrives("n2", Place::node(&stand.lab, "n2").address), "the control does not arrive");
-    assert!(!arrives("outside", "192.0.2.2".parse().unwrap()), "a stranger's packet arrives");
+    assert!(arrives("n2", Place::node(&stand.lab, "n2").address), "a packet from a node does not arrive");
+    assert!(!arrives("outside", "192.0.2.2".parse().unwrap()), "a packet from outside the cluster arrives");
     "dropped".into()
 }
 
-/// A VXLAN packet (RFC 7348) of network 1 with a datagram from one pod to another inside.
+/// Builds a VXLAN packet (RFC 7348) with VNI 1 that contains a UDP datagram from one pod to another.
 fn vxlan(mac: &str, from: IpAddr, to: IpAddr) -> Vec<u8> {
-    let (IpAddr::V4(from), IpAddr::V4(to)) = (from, to) else { panic!("addresses of IPv4") };
+    let (IpAddr::V4(from), IpAddr::V4(to)) = (from, to) else { panic!("expected IPv4 addresses") };
     let mac: Vec<u8> = mac.split(':').map(|byte| u8::from_str_radix(byte, 16).unwrap()).collect();
     let mac: [u8; 6] = mac.try_into().unwrap();
     let frame = etherparse::PacketBuilder::ethernet2([2, 0, 0, 0, 0, 9], mac)

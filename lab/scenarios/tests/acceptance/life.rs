@@ -1,4 +1,4 @@
-//! Nodes and agents that come, go and change.
+//! Acceptance tests for nodes and agents that join, leave, restart or change.
 
 use std::fs;
 use std::net::TcpStream;
@@ -9,11 +9,11 @@ use tartan_scenarios::{CROWD_POOLS, Host, Lab, Probe, figures, inside};
 
 use crate::stand::Stand;
 
-/// How long an agent stays away.
+/// How long an agent stays down.
 const AWAY: Duration = Duration::from_secs(1);
-/// How long an agent is watched at rest.
+/// How long the CPU use of an idle agent is measured.
 const REST: Duration = Duration::from_secs(5);
-/// How long a crowd of peers may take to be in the kernel: five times the goal.
+/// Maximum time to program the routes of many simulated peers: five times the target.
 const PROGRAMMED: Duration = Duration::from_secs(10);
 
 pub(crate) fn a_node_joins(stand: &Stand) -> String {
@@ -22,7 +22,7 @@ pub(crate) fn a_node_joins(stand: &Stand) -> String {
     stand.lab.lab(&["pod", "add", "p4", "--node", "n4"]).ok();
     for address in stand.addresses("p4") {
         let answer = inside(&stand.lab.netns("default_p1"), || TcpStream::connect((address, 80)));
-        answer.expect("the first question is answered");
+        answer.expect("the first connection succeeds");
     }
     let time = start.elapsed();
     stand.lab.lab(&["pod", "rm", "p4"]).ok();
@@ -58,7 +58,8 @@ pub(crate) fn block_is_kept(stand: &Stand) -> String {
     format!("the same, {figure}")
 }
 
-/// The node that joined leaves the cluster while the first agent is dead.
+/// Removes the node that joined earlier while the first node's agent is down. The restarted agent must delete that node's
+/// entries.
 pub(crate) fn a_peer_leaves(stand: &Stand) -> String {
     let block = stand.blocks("n4").into_iter().find(|block| block.contains('.')).expect("a block");
     let mac = stand.node("n4", "cat /sys/class/net/tartan.1/address");
@@ -73,11 +74,11 @@ pub(crate) fn a_peer_leaves(stand: &Stand) -> String {
     stand.leave("n4");
     assert_eq!(traces(), [true; 3], "the dead agent's entries stay");
     stand.heal();
-    stand.until("nothing of it is left", || traces() == [false; 3]);
+    stand.until("the entries of the removed node are gone", || traces() == [false; 3]);
     "gone with the start".into()
 }
 
-/// A node whose disk was lost comes back with another id, hence another MAC address.
+/// Restarts a node without its ID file, as after a disk loss. It gets a new ID, and therefore a new MAC address.
 pub(crate) fn a_peer_is_another(stand: &Stand) -> String {
     let mac = || stand.node("n3", "cat /sys/class/net/tartan.1/address").trim().to_owned();
     let entries = |mac: &str| {
@@ -90,7 +91,7 @@ pub(crate) fn a_peer_is_another(stand: &Stand) -> String {
     fs::remove_file(stand.lab.file("n3", "state/node.json")).expect("the node's id");
     stand.heal();
     assert_ne!(mac(), old);
-    let figure = stand.until("the old one is gone", || entries(&old) == (2, false) && entries(&mac()).1);
+    let figure = stand.until("the old MAC address is replaced", || entries(&old) == (2, false) && entries(&mac()).1);
     assert_eq!(stand.blocks("n3"), blocks);
     format!("nothing leaks, {figure}")
 }
@@ -102,19 +103,19 @@ pub(crate) fn a_node_moves(stand: &Stand) -> String {
         let mut rows = peers.as_array().expect("a list").iter();
         rows.any(|row| row["node"] == "n2" && row["address"] == address)
     };
-    // What depends on an address goes with it.
+    // Deleting the address also deletes the default route, so add the route again.
     let address = |from: &str, to: &str| {
         stand.node("n2", &format!("ip address del {from}/16 dev eth0"));
         stand.node("n2", &format!("ip address add {to}/16 dev eth0"));
         stand.node("n2", "ip route replace default via 172.30.255.254");
     };
     address("172.30.0.2", "172.30.9.9");
-    let running = stand.until("the others follow", || told("172.30.9.9"));
+    let running = stand.until("n1 learns the new address", || told("172.30.9.9"));
     stand.lab.full_within(AWAY * 5).expect("a full matrix");
     stand.fault("kill n2");
     address("172.30.9.9", "172.30.0.2");
     stand.heal();
-    let restarted = stand.until("the others follow", || told("172.30.0.2"));
+    let restarted = stand.until("n1 learns the new address", || told("172.30.0.2"));
     assert_eq!(stand.blocks("n2"), blocks);
     format!("same block; followed after {running} and {restarted}")
 }
@@ -125,7 +126,7 @@ pub(crate) fn at_rest(stand: &Stand) -> String {
     let before = figures::cpu(pid);
     std::thread::sleep(REST);
     let share = (figures::cpu(pid) - before).as_secs_f64() / REST.as_secs_f64() * 100.0;
-    // A loose ceiling: five times the promise.
+    // A generous limit: five times the target of 0.2 %.
     assert!(share < 1.0, "{share} % of a core");
     assert!(
         !fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).is_ok_and(|c| !c.trim().is_empty())
@@ -133,13 +134,13 @@ pub(crate) fn at_rest(stand: &Stand) -> String {
     format!("{share:.2} %, none")
 }
 
-/// A lab of one node, for a crowd of peers.
+/// Starts a lab with one node, and with pools large enough for thousands of simulated peers.
 fn lab_for_crowd() -> Lab {
     let dual = ["--nodes", "1", "--pods", "0", "--family", "dual"];
     Lab::beside("t-accept25", &[&dual[..], &["--set", CROWD_POOLS]].concat())
 }
 
-/// From the start of the agent, over a kernel that has nothing, until the last of its peers has its routes.
+/// Measures the time from the agent's start on an empty kernel until the routes to all peers exist.
 pub(crate) fn many_peers(_: &Stand) -> String {
     let lab = lab_for_crowd();
     let times = [(0, 1_000), (1_000, 5_000)].map(|(before, peers)| {
@@ -154,7 +155,7 @@ pub(crate) fn many_peers(_: &Stand) -> String {
     times.join(", ")
 }
 
-/// Peers that come while the agent lives, from the last of them until all have their routes.
+/// Adds 1,000 peers while the agent runs, and measures the time from the last addition until all routes exist.
 pub(crate) fn peers_that_come(_: &Stand) -> String {
     let lab = lab_for_crowd();
     lab.add_crowd(0..1_000);
@@ -163,13 +164,13 @@ pub(crate) fn peers_that_come(_: &Stand) -> String {
     format!("{} ms", start.elapsed().as_millis())
 }
 
-/// A node that Tartan came to is as it was before.
+/// Checks that installing and then uninstalling Tartan leaves a host unchanged.
 pub(crate) fn uninstalled(_: &Stand) -> String {
     let lab = Lab::beside("t-accept22", &["--nodes", "1", "--pods", "1", "--family", "dual"]);
     let mut host = Host::new(&lab);
     let before = host.seen();
     host.install();
-    assert_ne!(before.difference(&host.seen()), "", "an agent leaves traces");
+    assert_ne!(before.difference(&host.seen()), "", "installing changes the host");
     host.uninstall(&["--yes"]).ok();
     assert_eq!(host.ended(), Some(0));
     assert_eq!(before.difference(&host.seen()), "");

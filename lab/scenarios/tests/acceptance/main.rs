@@ -1,12 +1,13 @@
-//! What people try first on a network like flannel, and what became of it there: printed as a table, run here.
+//! Acceptance tests: the first things that users try on a flannel-like network. Prints a table that compares Tartan's results
+//! with flannel's.
 //!
-//! What flannel does is from running its master of 2026-08-14 in the same kind of lab.
+//! The flannel results come from running its master branch of 2026-08-14 in the same kind of lab.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "a test fails by panicking"
 )]
 
 mod damage;
@@ -17,7 +18,7 @@ mod world;
 
 use stand::Stand;
 
-/// One thing to try: its number, what it is, what flannel does, and the trial, which gives a figure or panics.
+/// One acceptance check: its number, its description, flannel's result, and a function that returns Tartan's result or panics.
 struct Trial {
     number: &'static str,
     what: &'static str,

@@ -1,14 +1,14 @@
-//! Where the trials are made: three nodes with a pod each, both families.
+//! The lab that the acceptance checks share: three dual-stack nodes with one pod each.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use tartan_scenarios::{Lab, Run, holds_within};
 
-/// How long what was damaged may take to be right again: five times the goal.
+/// Maximum time to repair damage: five times the target.
 const REPAIR: Duration = Duration::from_secs(5);
 
-/// The lab of the trials. Each leaves it as it found it.
+/// The shared lab. Each acceptance check must leave it in its original state.
 pub(crate) struct Stand {
     pub(crate) lab: Lab,
 }
@@ -19,7 +19,7 @@ impl Stand {
         Stand { lab: Lab::up("t-accept", &args) }
     }
 
-    /// Every pod reaches every pod, every agent is healthy, and none has anything left to do.
+    /// Asserts that all pods reach each other, all agents are healthy, and no agent has pending changes.
     pub(crate) fn is_whole(&self, after: &str) {
         let full = self.lab.full_within(REPAIR);
         if full.is_none() {
@@ -35,52 +35,52 @@ impl Stand {
         self.lab.wait_until_healthy(&["n1", "n2", "n3"]);
         for node in ["n1", "n2", "n3"] {
             let rests = || self.lab.ask(node, &["plan"])["steps"].as_array().is_some_and(Vec::is_empty);
-            assert!(holds_within(REPAIR, rests), "after {after} {node} has something left to do");
+            assert!(holds_within(REPAIR, rests), "after {after} {node} has pending changes");
         }
     }
 
-    /// A command on a node, its words apart by spaces.
+    /// Runs a command on a node and returns its output. `command` is split at spaces.
     pub(crate) fn node(&self, node: &str, command: &str) -> String {
         self.lab.on_node(node, &command.split(' ').collect::<Vec<_>>())
     }
 
-    /// A command in a pod, which may fail.
+    /// Runs a command in a pod. The command is allowed to fail.
     pub(crate) fn pod(&self, pod: &str, command: &str) -> Run {
         let words: Vec<&str> = command.split(' ').collect();
         self.lab.lab(&[&["exec", pod, "--"], words.as_slice()].concat())
     }
 
-    /// Adds a fault, its words apart by spaces.
+    /// Adds a fault. `fault` holds the arguments of `fault add`, separated by spaces.
     pub(crate) fn fault(&self, fault: &str) {
         let words: Vec<&str> = fault.split(' ').collect();
         self.lab.lab(&[&["fault", "add"], words.as_slice()].concat()).ok();
     }
 
-    /// Heals everything, and starts the agents that were ended.
+    /// Removes all faults, and restarts the agents that were stopped or killed.
     pub(crate) fn heal(&self) {
         self.lab.lab(&["fault", "clear"]).ok();
     }
 
-    /// The blocks of a node, as one that has them says.
+    /// Returns a node's address blocks, sorted, as its own agent reports them.
     pub(crate) fn blocks(&self, node: &str) -> Vec<String> {
         let mut blocks = self.lab.blocks(node, node);
         blocks.sort();
         blocks
     }
 
-    /// The addresses of a pod of namespace `default`.
+    /// Returns the addresses of a pod in the namespace `default`.
     pub(crate) fn addresses(&self, pod: &str) -> Vec<IpAddr> {
         self.lab.addresses(&format!("default/{pod}"))
     }
 
-    /// The time until something holds again, which must be soon; as text.
+    /// Waits until `holds` returns true, and returns the elapsed time as text. Panics after `REPAIR`.
     pub(crate) fn until(&self, what: &str, holds: impl FnMut() -> bool) -> String {
         let start = Instant::now();
         assert!(holds_within(REPAIR, holds), "not within {REPAIR:?}: {what}");
         format!("{} ms", start.elapsed().as_millis())
     }
 
-    /// A node leaves the cluster, and goes.
+    /// Makes a node leave the cluster, and removes it from the lab.
     pub(crate) fn leave(&self, node: &str) {
         self.lab.verb(node, &["node", "leave"]).ok();
         self.lab.lab(&["node", "rm", node]).ok();

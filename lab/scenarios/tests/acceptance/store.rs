@@ -1,4 +1,4 @@
-//! What happens to etcd, and what follows.
+//! Acceptance tests with etcd: outages, data loss, revoked leases and compaction.
 
 use std::time::Duration;
 
@@ -7,12 +7,13 @@ use tartan_scenarios::{Lab, Outcome, Probe, Run, wait_until};
 
 use crate::stand::Stand;
 
-/// How long the store stays away.
+/// How long the store stays down.
 const AWAY: Duration = Duration::from_secs(3);
-/// How long it may take until agents and store are right again.
+/// Maximum time for the agents and the store to recover.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Probes in both families from the first pod to the second while something happens: none is lost.
+/// Runs `happens` while the first pod probes the second in both families. Asserts that no probe is lost, and returns the number
+/// sent.
 fn under_probes(stand: &Stand, happens: impl FnOnce()) -> u64 {
     let from = stand.lab.netns("default_p1");
     let to = stand.addresses("p2");
@@ -27,7 +28,7 @@ fn under_probes(stand: &Stand, happens: impl FnOnce()) -> u64 {
     outcomes.iter().map(|outcome| outcome.sent).sum()
 }
 
-/// Shows what may stop packets on the path from the first pod to the second, as the kernels and the agents have it.
+/// Returns diagnostics from the kernels and agents between the first pod and the second, to explain lost packets.
 fn describe_path(stand: &Stand) -> String {
     const SHOW: [&str; 4] =
         ["--", "sh", "-c", "ip route; ip -6 route; ip neigh; ip netconf; ip -s link; nstat -as"];
@@ -40,7 +41,7 @@ fn describe_path(stand: &Stand) -> String {
     kernels.into_iter().chain(agents).map(show).collect()
 }
 
-/// The agents of the stand are healthy, or soon are.
+/// Waits until all three agents are healthy.
 fn all_healthy(stand: &Stand) {
     stand.lab.wait_until_healthy(&["n1", "n2", "n3"]);
 }
@@ -49,7 +50,7 @@ fn store(stand: &Stand, what: &str) {
     stand.lab.lab(&["store", what]).ok();
 }
 
-/// Nodes that start at once, as many as there are blocks.
+/// Starts as many nodes at once as the pool has blocks, and checks that each node gets one.
 pub(crate) fn few_blocks(_: &Stand) -> String {
     let pools = "pools=[{cidr: 10.9.0.0/22, blockSize: 24}]";
     let args = ["--store", "etcd", "--nodes", "4", "--pods", "1", "--set", pools];
@@ -74,7 +75,7 @@ pub(crate) fn outage(stand: &Stand) -> String {
     format!("0 of {sent} lost")
 }
 
-/// An agent that starts while etcd is away is not ready until it is back.
+/// Checks that an agent that starts while etcd is down is not ready until etcd is back.
 pub(crate) fn outage_at_the_start(stand: &Stand) -> String {
     store(stand, "stop");
     let sent = under_probes(stand, || {
@@ -92,7 +93,7 @@ pub(crate) fn wiped(stand: &Stand) -> String {
     let blocks = ["n1", "n2", "n3"].map(|node| stand.blocks(node));
     let sent = under_probes(stand, || {
         store(stand, "wipe");
-        wait_until("all is put back", PATIENCE, || {
+        wait_until("all keys are restored", PATIENCE, || {
             ["node/", "block/", "network/"].map(|kind| stand.lab.etcd_keys(kind).len()) == [3, 6, 1]
         });
     });
@@ -110,14 +111,14 @@ pub(crate) fn leases_revoked(stand: &Stand) -> String {
             stand.lab.etcdctl(&["lease", "revoke", lease]);
         }
         let names = || stand.lab.etcdctl(&["lease", "list"]).lines().skip(1).count();
-        wait_until("the names are taken again", PATIENCE, || names() == 3);
+        wait_until("all nodes have a lease again", PATIENCE, || names() == 3);
     });
     all_healthy(stand);
     assert_eq!(agents(), before);
     format!("taken again, 0 of {sent} lost")
 }
 
-/// What an agent could not hear of while it was held, and etcd does not know any more, is read anew.
+/// Pauses an agent while etcd compacts its history, and checks that the agent catches up afterwards.
 pub(crate) fn compacted(stand: &Stand) -> String {
     let pid = nix::unistd::Pid::from_raw(stand.lab.agent("n2"));
     nix::sys::signal::kill(pid, Signal::SIGSTOP).unwrap();
@@ -127,12 +128,12 @@ pub(crate) fn compacted(stand: &Stand) -> String {
     nix::sys::signal::kill(pid, Signal::SIGCONT).unwrap();
     stand.lab.lab(&["node", "add", "n5"]).ok();
     let heard = || stand.lab.ask("n2", &["peers"]).to_string().contains("\"n5\"");
-    let figure = stand.until("the held one hears of a new node", heard);
+    let figure = stand.until("the paused agent learns of a new node", heard);
     stand.leave("n5");
     format!("caught up, {figure}")
 }
 
-/// Two nodes with IPv6 only, which have blocks of their own.
+/// Checks that two IPv6-only nodes get separate blocks, and that their pods reach each other.
 pub(crate) fn ipv6_only(_: &Stand) -> String {
     let args = ["--store", "etcd", "--nodes", "2", "--pods", "1", "--family", "ipv6", "--underlay", "ipv6"];
     let lab = Lab::beside("t-accept18", &args);

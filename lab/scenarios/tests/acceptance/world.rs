@@ -1,4 +1,4 @@
-//! What pods are seen as from outside, and networks and blocks beside the usual ones.
+//! Acceptance tests for masquerading, NAT, readiness, reserved blocks and multiple networks.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -7,10 +7,10 @@ use tartan_scenarios::{Lab, Place, inside, wait_until};
 
 use crate::stand::Stand;
 
-/// How long it may take until a dead way is told.
+/// Maximum time for an agent to report that a path has failed or recovered.
 const TOLD: Duration = Duration::from_secs(10);
 
-/// Who a datagram from one place to another seems to come from.
+/// Sends a datagram from `from` to `to`, and returns the source address that the receiver sees.
 fn seen(from: &Place, to: &Place) -> IpAddr {
     let receiver = inside(&to.netns, || UdpSocket::bind((to.address, 9998))).expect("a socket");
     receiver.set_read_timeout(Some(Duration::from_secs(2))).expect("a short wait");
@@ -19,7 +19,7 @@ fn seen(from: &Place, to: &Place) -> IpAddr {
     receiver.recv_from(&mut [0; 8]).expect("it arrives").1.ip()
 }
 
-/// From a pod to outside, from a node to a pod of another, from pod to pod.
+/// Checks the source address of traffic from a pod to the outside, from a pod to a pod, and from a node to another node's pod.
 pub(crate) fn masquerade(stand: &Stand) -> String {
     let (pod, other) = (Place::pod(&stand.lab, "p1"), Place::pod(&stand.lab, "p2"));
     let node = Place::node(&stand.lab, "n1");
@@ -30,7 +30,7 @@ pub(crate) fn masquerade(stand: &Stand) -> String {
     "by the node's address; own inside".into()
 }
 
-/// A node whose own address is nobody's business is reached by that of the router before it.
+/// Checks that a node behind NAT is reached through its router's public address.
 pub(crate) fn behind_nat(_: &Stand) -> String {
     let lab = Lab::beside("t-accept19", &["--nodes", "3", "--pods", "1"]);
     lab.put_behind_nat("n3", "172.30.9.9");
@@ -40,20 +40,20 @@ pub(crate) fn behind_nat(_: &Stand) -> String {
     "all reach all".into()
 }
 
-/// A node whose peers are all behind a cut wire says so, and stops when it is healed.
+/// Checks that a node that is cut off from all its peers reports itself unhealthy, and recovers when the partition ends.
 pub(crate) fn readiness(stand: &Stand) -> String {
     let healthy = || stand.lab.verb("n1", &["status"]).code == 0;
     stand.fault("partition n1 n2");
     stand.fault("partition n1 n3");
     let start = std::time::Instant::now();
-    wait_until("it is told", TOLD, || !healthy());
+    wait_until("n1 reports that it is unhealthy", TOLD, || !healthy());
     let told = start.elapsed();
     stand.heal();
-    wait_until("it is well again", TOLD, healthy);
+    wait_until("n1 is healthy again", TOLD, healthy);
     format!("told after {:.1} s", told.as_secs_f64())
 }
 
-/// A block that is reserved for a node that is not there yet is its own when it comes.
+/// Reserves a block for a node that does not exist yet, and checks that the node gets the block when it joins.
 pub(crate) fn reservation(stand: &Stand) -> String {
     let pools = |reserved: &str| {
         format!(
@@ -71,7 +71,7 @@ pub(crate) fn reservation(stand: &Stand) -> String {
     "kept, also over a restart".into()
 }
 
-/// Two networks on the same nodes: all inside reach each other, nothing passes between them.
+/// Checks two networks on the same nodes: pods in one network reach each other, and no traffic passes between the networks.
 pub(crate) fn two_networks(stand: &Stand) -> String {
     let pools = "{pools: [{cidr: 10.99.0.0/16}, {cidr: \"fd00:99::/56\"}], vxlan: {vni: 16777215}}";
     stand.lab.apply("blue", pools).ok();

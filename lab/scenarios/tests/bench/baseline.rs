@@ -1,4 +1,4 @@
-//! The cost of a round trip with policy, beside another build.
+//! Compares the round-trip time with a policy between this build and another build.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -7,10 +7,10 @@ use tartan_scenarios::way::Way;
 use tartan_scenarios::{Lab, lock, policies, programs};
 
 const ROUNDS: usize = 15;
-/// By how many microseconds a round trip may be slower, unless two labs of this build differ by more.
+/// Allowed slowdown of a round trip, in microseconds. If two labs of this build differ by more, that difference is the limit.
 const ALLOWED: f64 = 1.0;
 
-/// `TARTAN_BASELINE` names the folder with the programs of the other build.
+/// `TARTAN_BASELINE` names the directory with the other build's programs.
 #[test]
 #[ignore = "a benchmark: cargo xtask bench"]
 fn round_trips_with_policy_beside_another_build() {
@@ -51,7 +51,7 @@ fn lab(programs: &Path, name: &str, attachment: &str, node: &str) -> Lab {
     lab
 }
 
-/// Measures the ways in turn. Each round begins with another one.
+/// Returns the median round-trip time of each path. The paths are measured in turn, and each round starts with a different one.
 fn medians(ways: &[Way; 3]) -> [f64; 3] {
     let mut times: [Vec<f64>; 3] = Default::default();
     for turn in 0..ROUNDS * ways.len() {

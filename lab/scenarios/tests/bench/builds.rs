@@ -1,7 +1,8 @@
-//! Compares two release builds in the work that depends on the compiler's optimizations.
+//! Compares two release builds on workloads that depend on compiler optimizations.
 //!
-//! `TARTAN_BASELINE` names the directory with the other build's programs, and `TARTAN_CANDIDATE` that of this build if it is
-//! not the one under test. Two labs run this build, and their difference (the A/A spread) shows the noise.
+//! `TARTAN_BASELINE` names the directory with the other build's programs. `TARTAN_CANDIDATE` optionally names this build's
+//! directory; the default is the programs under test. Two labs run this build, and their difference (the A/A spread) shows the
+//! noise.
 
 use std::env;
 use std::path::PathBuf;
@@ -17,7 +18,7 @@ use crate::release::Node;
 const ROUNDS: usize = 15;
 const PEERS: usize = 5_000;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// This build may be 5 % slower, or as much as the A/A spread.
+/// Allowed slowdown of this build, as a fraction. If the A/A spread is larger, the spread is the limit.
 const ALLOWED: f64 = 0.05;
 
 /// The directories of the other build, this build, and this build again.
@@ -71,8 +72,8 @@ fn labs(builds: &Builds, options: &str) -> [Lab; 3] {
     std::array::from_fn(|at| Lab::by(&builds[at], &format!("bench-{at}"), &options))
 }
 
-/// Measures the three labs in turn, after one round to warm up. Each round begins with another lab. Returns the three medians
-/// of each value that `measure` returns.
+/// Measures the three labs in turn, after one warm-up round. Each round starts with a different lab. For each value that
+/// `measure` returns, returns the median of each lab.
 fn medians<const N: usize>(mut measure: impl FnMut(usize) -> [f64; N]) -> [[f64; 3]; N] {
     let mut rounds: [Vec<[f64; N]>; 3] = Default::default();
     for round in 0..=ROUNDS {
@@ -89,7 +90,7 @@ fn medians<const N: usize>(mut measure: impl FnMut(usize) -> [f64; N]) -> [[f64;
     })
 }
 
-/// Each round adds 50 pods, one after the other, and takes their median.
+/// Measures CNI ADD in milliseconds. Each round adds 50 pods sequentially, and takes the median time.
 fn add(builds: &Builds) -> [f64; 3] {
     let labs = labs(builds, "--nodes 1 --pods 0 --family dual --set attachment=routed");
     let mut nodes = labs.each_ref().map(|lab| Node::new(lab, "n1", lab.programs(), 0));
@@ -100,7 +101,8 @@ fn add(builds: &Builds) -> [f64; 3] {
     })[0]
 }
 
-/// Each round changes ten times which pods 20 policies allow, and takes the median time of `apply --wait`.
+/// Measures policy changes in milliseconds. Each round changes the allowed client of 20 policies ten times, and takes the
+/// median time of `apply --wait`.
 fn policy_change(builds: &Builds) -> [f64; 3] {
     let labs = labs(builds, "--preset canal --nodes 1 --pods 0 --family dual");
     let apps: Vec<String> = (0..20).map(|number| format!("app{number}")).collect();
@@ -154,7 +156,7 @@ fn start(builds: &Builds) -> [[f64; 3]; 2] {
         let time = begin.elapsed();
         lab.wait_until_at_rest("n1");
         let cpu = cpu(lab.agent("n1"));
-        // Probes of the silent peers would take time from the next lab.
+        // Stop the agent: its probes of the unresponsive peers would take CPU time from the next lab.
         lab.end_agent("n1", Signal::SIGKILL);
         [time.as_secs_f64(), cpu.as_secs_f64()]
     })

@@ -1,4 +1,4 @@
-//! Nodes that agree on keys with an agent: it calls, and they answer.
+//! Simulated nodes that answer the key exchange handshakes that a real agent initiates.
 
 use std::collections::BTreeMap;
 use std::net::UdpSocket;
@@ -10,18 +10,18 @@ use tartan_model::{Encryption, NodeId};
 
 use crate::large_mesh::ready;
 
-/// Where agents take handshakes, and packets of the sleeve.
+/// The UDP port on which agents receive handshakes and sleeve packets.
 pub(crate) const PORT: u16 = 8473;
-/// The longest datagram in bytes.
+/// Maximum datagram size in bytes.
 const LONGEST: usize = 2048;
 
-/// A socket and an engine of each node.
+/// A handshake engine and a socket for each simulated node.
 pub(crate) struct Handshakes {
     engines: Vec<Engine>,
     sockets: Vec<UdpSocket>,
 }
 
-/// The engine of a node that knows one other, and waits for its call.
+/// Creates the engine of a simulated node. Its only peer is the agent, and it waits for the agent to start the handshake.
 pub(crate) fn engine(config: Config, agent: NodeId, seed: [u8; 32]) -> Engine {
     let mut engine = Engine::new(config, BTreeMap::new(), seed, Duration::ZERO);
     let peer = PeerConfig { address: None, published: None, encryption: Encryption::Preferred };
@@ -34,7 +34,7 @@ impl Handshakes {
         Handshakes { engines, sockets }
     }
 
-    /// Goes on until `stop` is set.
+    /// Answers handshakes until `stop` is set.
     pub(crate) fn run(mut self, stop: &AtomicBool) {
         let start = Instant::now();
         let mut buffer = [0; LONGEST];
@@ -54,7 +54,7 @@ impl Handshakes {
     }
 }
 
-/// Does what is due, and what the engine wants done. No packets depend on its keys.
+/// Runs the engine's due timers and handles its outputs. Keys are reported as applied at once, because no traffic uses them.
 fn advance(engine: &mut Engine, socket: &UdpSocket, now: Duration) {
     if engine.due(now).is_some_and(|due| due <= now) {
         engine.tick(now);
@@ -62,7 +62,7 @@ fn advance(engine: &mut Engine, socket: &UdpSocket, now: Duration) {
     for output in engine.take_outputs() {
         match output {
             Output::Send(to, datagram) => {
-                // What cannot be sent is lost, as on its way.
+                // Treat a failed send like packet loss.
                 let _ = socket.send_to(&datagram, to);
             }
             Output::Protect(agent) => {

@@ -1,5 +1,7 @@
-//! What an agent needs in a mesh of a thousand nodes. This process plays the others by the engines that agents have: they have
-//! joined through the agent's node, answer its gossip, and agree on keys with it. Nothing answers for their pods.
+//! Measures an agent's memory in a mesh of a thousand nodes.
+//!
+//! This process simulates the other nodes with the agent's own protocol engines. They have joined through the agent's node,
+//! answer its gossip, and exchange keys with it. Their pods are not simulated.
 
 use std::fs;
 use std::net::{SocketAddr, UdpSocket};
@@ -24,22 +26,22 @@ use tartan_store::{Sqlite, Store};
 use crate::handshakes::{self, Handshakes};
 use crate::members::{self, Entry, Host, Members};
 
-/// The other nodes.
+/// Number of simulated nodes.
 const MEMBERS: u32 = 1000;
-/// How long it may take until the agent has to do with all of them.
+/// Maximum time for the agent to see all members as alive, or to exchange keys with all of them.
 const PATIENCE: Duration = Duration::from_secs(90);
-/// How often is looked, and how often at an agent at rest.
+/// Interval between samples of the agent's metrics or memory. `LOOKS` is the number of memory samples.
 const LOOK: Duration = Duration::from_secs(1);
 const LOOKS: usize = 10;
-/// How long the others wait for datagrams before they do what is due.
+/// How long the simulated nodes wait for datagrams before they run their timers.
 const TURN: Duration = Duration::from_millis(10);
-/// How many entries are written at once.
+/// Number of store entries written in one batch.
 const AT_ONCE: usize = 500;
-/// What the agent counts: nodes that live, itself included, and handshakes that gave keys.
+/// The agent's metrics for live members (including itself) and for completed handshakes.
 const LIVING: &str = r#"tartan_mesh_members{state="alive"}"#;
 const AGREED: &str = r#"tartan_sleeve_handshakes_total{outcome="completed"}"#;
 
-/// The other nodes. They go on until this is dropped.
+/// The threads that simulate the other nodes. They run until this value is dropped.
 struct Crowd {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
@@ -59,11 +61,11 @@ fn agent_in_a_large_mesh() {
     let _crowd = Crowd::join(&lab);
     lab.start_agent("n1");
     for (what, sample, least) in [
-        ("the agent knows that all others live", LIVING, MEMBERS + 1),
+        ("the agent sees all members as alive", LIVING, MEMBERS + 1),
         ("the agent has keys with all others", AGREED, MEMBERS),
     ] {
         wait_until(what, PATIENCE, || {
-            // Each look costs the agent something.
+            // Poll slowly, because each request for metrics adds load to the agent.
             thread::sleep(LOOK);
             samples(&socket).get(sample).is_some_and(|count| *count >= f64::from(least))
         });
@@ -78,7 +80,7 @@ fn agent_in_a_large_mesh() {
     println!("BENCH-END");
 }
 
-/// The most that the agent has resident in some seconds at rest, in KiB.
+/// Samples the idle agent for some seconds, and returns its highest resident memory in KiB.
 fn resident(lab: &Lab) -> u64 {
     let agent = lab.agent("n1");
     let looks = (0..LOOKS).map(|_| {
@@ -89,7 +91,7 @@ fn resident(lab: &Lab) -> u64 {
 }
 
 impl Crowd {
-    /// Has all of them join while the agent is away, and writes into its files what its node has learned by that.
+    /// Joins all simulated nodes while the agent is stopped, and writes the resulting entries into the agent's mesh database.
     fn join(lab: &Lab) -> Crowd {
         let state = lab.file("n1", "state");
         let database = Sqlite::open(&state.join("mesh.db")).unwrap();
@@ -147,7 +149,7 @@ impl Drop for Crowd {
     }
 }
 
-/// What a node publishes: itself with its address and key, and its blocks.
+/// Returns the entries that a simulated node publishes: its node record with address and key, and its blocks.
 fn entries(number: u32, key: PublicKey) -> Vec<Entry> {
     let mut entries = entries_of_peer(number as usize);
     let node = &mut entries[0].1;
@@ -158,20 +160,20 @@ fn entries(number: u32, key: PublicKey) -> Vec<Entry> {
     entries
 }
 
-/// What a node draws by chance: another one for each.
+/// Returns a distinct random seed for each simulated node.
 fn seed(number: u32) -> [u8; 32] {
     let mut seed = [0; 32];
     seed[..4].copy_from_slice(&(number + 1).to_be_bytes());
     seed
 }
 
-/// A process may have 1024 files open unless it asks for more (getrlimit(2)).
+/// Raises the soft limit on open files, usually 1024, to the hard limit (getrlimit(2)).
 fn allow_many_files() {
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, most, most).unwrap();
 }
 
-/// A socket of each node, at this port of its address.
+/// Binds a socket to `port` on the address of each simulated node.
 fn sockets(lab: &Lab, port: u16) -> Vec<UdpSocket> {
     let open = |number| {
         let socket = UdpSocket::bind((outside_address(number), port)).unwrap();
@@ -181,7 +183,7 @@ fn sockets(lab: &Lab, port: u16) -> Vec<UdpSocket> {
     inside(&lab.netns("outside"), || (0..MEMBERS).map(open).collect())
 }
 
-/// Waits a moment for datagrams, and returns the places of the sockets that have some.
+/// Waits briefly for datagrams, and returns the indexes of the readable sockets.
 pub(crate) fn ready(sockets: &[UdpSocket]) -> Vec<usize> {
     let mut fds: Vec<PollFd<'_>> =
         sockets.iter().map(|socket| PollFd::new(socket.as_fd(), PollFlags::POLLIN)).collect();

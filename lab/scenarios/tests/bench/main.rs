@@ -1,11 +1,11 @@
-//! Figures: how long things take and what an agent needs. Run by `cargo xtask bench`; the table between the marks is
-//! what it keeps.
+//! Benchmarks of latency and of the agent's resource use. `cargo xtask bench` runs them, and saves the tables between the
+//! `BENCH-BEGIN` and `BENCH-END` markers.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "a test fails by panicking"
 )]
 
 mod baseline;
@@ -15,7 +15,7 @@ mod large_mesh;
 mod members;
 mod release;
 #[path = "../envoy/service_mesh.rs"]
-#[allow(dead_code, reason = "most of it is for tests of verdicts")]
+#[allow(dead_code, reason = "most of the module is used only by the Envoy tests")]
 mod service_mesh;
 
 use std::fs;
@@ -31,24 +31,24 @@ use tartan_vm::Release;
 
 use service_mesh::{CLIENT, HAS_PROXY, HTTP, ServiceMesh};
 
-/// Pods added and deleted in a row, in each of two series.
+/// Number of pods that are added and deleted sequentially. The ADD times are split into two series.
 const IN_A_ROW: usize = 200;
-/// Pods added and deleted at once.
+/// Number of pods that are added and deleted concurrently.
 const AT_ONCE: usize = 50;
-/// How often a lab is brought up.
+/// Number of times that a lab is created.
 const LABS: usize = 5;
-/// How often a node joins.
+/// Number of nodes that join.
 const JOINS: usize = 10;
-/// How often Docker runs a container in each network.
+/// Number of containers that Docker runs in each network.
 const RUNS: usize = 30;
-/// How many times as long something may take and still be called equal, unless the noise is larger.
+/// Largest ratio of two times that still counts as equal, unless the measured noise is larger.
 const EQUAL: f64 = 1.05;
-/// How long an idle agent is watched.
+/// How long the CPU use of an idle agent is measured.
 const IDLE: Duration = Duration::from_secs(30);
-/// Requests in a row by each way, and how often all ways have their turn.
+/// Number of consecutive requests to each listener in one round. `TURNS` is the number of rounds.
 const REQUESTS: usize = 200;
 const TURNS: usize = 25;
-/// Ports at which nobody is asked about requests.
+/// Ports of the Envoy listeners that do not authorize requests.
 const PLAIN: [u16; 2] = [8446, 8447];
 
 #[test]
@@ -64,12 +64,12 @@ fn bench() {
     let idle = at_rest();
     sizes();
     println!("BENCH-END");
-    // Checked last, so that a miss does not cut the table short.
+    // Checked last, so that a missed target does not truncate the table.
     assert!(adds.iter().all(|median| *median < 10.0), "ADD takes {adds:?} ms");
     assert!(idle < 0.2, "an idle agent uses {idle} % of a core");
 }
 
-/// In turns: what else the machine does is the same for all.
+/// Measures `docker run` in each network. The networks alternate, so that background load affects all of them equally.
 #[test]
 #[ignore = "a benchmark: cargo xtask bench"]
 fn docker_run() {
@@ -81,7 +81,7 @@ fn docker_run() {
     ];
     for round in 0..=RUNS {
         for turn in 0..3 {
-            // Each round begins with another one, and every second goes the other way round.
+            // Each round starts with a different network, and every second round reverses the order.
             let turn = if round.is_multiple_of(2) { turn } else { 2 - turn };
             let (_, network, times) = &mut all[(round + turn) % 3];
             let start = Instant::now();
@@ -104,7 +104,8 @@ fn docker_run() {
     assert!(tartan < bridge * noise.max(EQUAL), "{tartan} ms, and {bridge} ms on the bridge");
 }
 
-/// What it costs that Envoy asks the agent about each request, beside the same Envoy that does not.
+/// Measures the latency that the agent's authorization adds to each request, compared with the same Envoy without
+/// authorization.
 #[test]
 #[ignore = "a benchmark: cargo xtask bench"]
 fn requests_that_a_proxy_asks_about() {
@@ -122,7 +123,7 @@ fn requests_that_a_proxy_asks_about() {
     });
     for turn in 0..TURNS {
         for way in 0..3 {
-            // None of them always has its turn behind the same one.
+            // Rotate the order of the listeners in each round.
             let (caller, times) = &mut ways[(turn + way) % 3];
             for _ in 0..REQUESTS {
                 let start = Instant::now();
@@ -141,7 +142,7 @@ fn requests_that_a_proxy_asks_about() {
     println!("BENCH-END");
 }
 
-/// Adds listeners like the first one that do not ask the agent.
+/// Adds copies of the first listener that do not request authorization from the agent.
 fn with_plain_listeners(mut config: Value) -> Value {
     let asked = config["static_resources"]["listeners"][0].clone();
     let plain = PLAIN.map(|port| {
@@ -170,8 +171,8 @@ fn up_to_full_matrix() {
     spread("Create a lab of 3 nodes, until all 6 pods reach each other", times, &[(100, 10_000.0)]);
 }
 
-/// A node that joins: its namespaces and files, the agent's start, a block, all peers, a pod, and that pod's answer to one
-/// on another node.
+/// Measures how long a node takes to join. This covers its namespaces and files, the agent's start, claiming a block,
+/// programming the peers, adding a pod, and connecting to that pod from another node.
 fn join() {
     let lab = Lab::up("bench", &["--nodes", "2", "--pods", "1", "--family", "dual"]);
     let asker = lab.netns("default_p1");
@@ -195,7 +196,7 @@ fn add_and_del(attachment: &str) -> f64 {
     let lab = Lab::up("bench", &["--nodes", "3", "--pods", "0", "--family", "dual", "--set", &set]);
     let containers: Vec<Container> = (0..IN_A_ROW).map(|n| Container::make(&lab, "n1", n)).collect();
     let start = lab.on_node("n1", &["ip", "-o", "link"]).lines().count();
-    // Two series of the same, taken in turns: how far they differ is the noise.
+    // The ADD times alternate between two series. The difference between the series shows the noise.
     let mut series = [Vec::new(), Vec::new()];
     let mut dels = Vec::new();
     for (number, container) in containers.iter().enumerate() {
@@ -218,7 +219,7 @@ fn add_and_del(attachment: &str) -> f64 {
     at_once(attachment, &containers);
     let end = Instant::now() + Duration::from_secs(1);
     while lab.on_node("n1", &["ip", "-o", "link"]).lines().count() != start {
-        assert!(Instant::now() < end, "links stay");
+        assert!(Instant::now() < end, "links of deleted pods remain");
         std::thread::sleep(Duration::from_millis(10));
     }
     assert_eq!(left_of_pods(&lab, "n1"), [0; 6], "links, routes, FDB entries, endpoints or records are left");

@@ -1,4 +1,4 @@
-//! Members of a mesh: how they join through an agent's node, and how they answer its gossip.
+//! Simulated mesh members, which join through a real agent's node and answer its gossip.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};
@@ -10,48 +10,49 @@ use tartan_model::NodeId;
 
 use crate::large_mesh::ready;
 
-/// Where agents take gossip.
+/// The UDP port on which agents receive gossip.
 pub(crate) const PORT: u16 = 8474;
-/// The kinds of two messages, as they are numbered on the wire: a question who lives, or its answer; and hashes of all that a
-/// node knows.
+/// Wire codes of two message kinds. `SWIM` is a liveness probe or its reply. `COMPARE` carries hashes of all of a node's
+/// entries.
 const SWIM: &[u8] = &[0];
 const COMPARE: &[u8] = &[4];
-/// The longest datagram in bytes.
+/// Maximum datagram size in bytes.
 const LONGEST: usize = 2048;
-/// When nodes join. Their clocks are their own.
+/// The simulated time at which nodes join. Each node has its own simulated clock.
 const BEGIN: Now = Now { moment: Duration::from_secs(1), wall_ms: 1_700_000_000_000 };
-/// How long two nodes have to tell each other everything, and the step in which that passes.
+/// Simulated time that two nodes get to synchronize during a join. `STEP` is the clock increment.
 const JOINING: Duration = Duration::from_millis(500);
 const STEP: Duration = Duration::from_millis(10);
-/// How often a member asks another one whether it lives.
+/// Interval between a member's liveness probes.
 const PERIOD: Duration = Duration::from_secs(1);
-/// How many members call the agent together, and how long the next ones wait: it has room for some hundred datagrams.
+/// Number of members that probe the agent in one batch. `PACE` is the pause between batches. The limit exists because the agent
+/// can buffer only a few hundred datagrams.
 const TOGETHER: usize = 8;
 const PACE: Duration = Duration::from_millis(10);
 
-/// An entry of a store, to be written.
+/// A store entry to write: a key, and a value or `None` to delete the key.
 pub(crate) type Entry = (String, Option<Vec<u8>>);
 
-/// The node that all others join through, while its agent is away.
+/// A simulation of the agent's node, through which all other nodes join while the real agent is stopped.
 pub(crate) struct Host {
     own: Own,
     address: SocketAddr,
-    /// What its mesh has on disk.
+    /// The entries in the agent's mesh database.
     saved: Vec<(String, Vec<u8>)>,
-    /// What it would have written there since.
+    /// The entries that the agent would have saved during the joins.
     learned: BTreeMap<String, Option<Vec<u8>>>,
 }
 
-/// One of the others.
+/// A simulated mesh member.
 pub(crate) struct Member {
     mesh: Mesh,
-    /// Its clock stands still unless it calls.
+    /// The member's clock. It advances only when the member probes the agent.
     now: Now,
-    /// The agent has answered, and so knows that it lives.
+    /// True if the agent has replied, and therefore knows that this member is alive.
     is_known: bool,
 }
 
-/// All others with their sockets.
+/// All simulated members, with their sockets.
 pub(crate) struct Members {
     members: Vec<Member>,
     sockets: Vec<UdpSocket>,
@@ -69,14 +70,14 @@ impl Host {
         self.own.node
     }
 
-    /// Its part of the mesh, as an agent has it that starts again.
+    /// Creates the host's mesh engine from the saved entries, as a restarting agent does.
     pub(crate) fn start(&self) -> Mesh {
         let start = Start::Resume { entries: self.saved.clone(), is_same_boot: true };
         Mesh::new(self.own.clone(), start, [0; 32], BEGIN).unwrap()
     }
 
-    /// Has a node join and publish its entries. The two know of no other, so that it is soon done, and the node goes on to call
-    /// this one. `seed` is the node's own.
+    /// Joins a node through the host, and publishes the node's entries. The two know no other members, so the join is fast, and
+    /// the node later probes only the host. `seed` is the joining node's random seed.
     pub(crate) fn admit(
         &mut self,
         own: Own,
@@ -105,7 +106,7 @@ impl Host {
         Member { mesh, now, is_known: false }
     }
 
-    /// Carries the messages of both to the other; returns false if there was nothing to do.
+    /// Delivers the pending messages between the host and the joining node. Returns false if neither had any output.
     fn exchange(&mut self, host: &mut Mesh, mesh: &mut Mesh, address: SocketAddr, now: Now) -> bool {
         let (asked, answered) = (mesh.take_outputs(), host.take_outputs());
         let is_busy = !asked.is_empty() || !answered.is_empty();
@@ -124,7 +125,7 @@ impl Host {
         is_busy
     }
 
-    /// Keeps what is new on its disk: that is about the other node.
+    /// Records the entries whose keys are not in the host's database yet. These describe the joining node.
     fn learn(&mut self, entries: Vec<Entry>) {
         let is_new = |(key, _): &Entry| self.saved.iter().all(|(saved, _)| saved != key);
         self.learned.extend(entries.into_iter().filter(is_new));
@@ -140,8 +141,10 @@ impl Members {
         Members { members, sockets, sealer }
     }
 
-    /// Answers the agent until `stop` is set. As soon as the agent is heard, each member calls it, as it would within a second,
-    /// until it answers. Then their clocks stand still: a thousand that asked each other would need more than one machine.
+    /// Answers the agent until `stop` is set.
+    ///
+    /// After the first message from the agent, each member probes the agent until it replies, as a real member would within a
+    /// second. The member's clock then stops, because a thousand members probing each other would overload one machine.
     pub(crate) fn run(mut self, stop: &AtomicBool) {
         let (mut is_awake, mut next, mut call_at) = (false, 0, Instant::now());
         while !stop.load(Ordering::Relaxed) {
@@ -158,7 +161,7 @@ impl Members {
         }
     }
 
-    /// Has a member take in what has come; returns whether that was gossip.
+    /// Handles the datagrams that a member has received. Returns true if any of them was a valid gossip message.
     fn answer(&mut self, place: usize) -> bool {
         let (member, socket) = (&mut self.members[place], &self.sockets[place]);
         let (mut buffer, mut is_heard) = ([0; LONGEST], false);
@@ -166,7 +169,8 @@ impl Members {
             let Some(message) = self.sealer.open(&buffer[..length]) else { continue };
             is_heard = true;
             let kind = kind(&message);
-            // In a mesh at rest all know the same. These have only heard of the agent's node, and do not ask for the rest.
+            // Ignore COMPARE messages. In a converged mesh the hashes would match, but these members know only the agent's
+            // node, and must not request the other entries.
             if kind != Some(COMPARE) {
                 member.is_known |= kind == Some(SWIM);
                 member.mesh.handle(Input::Message(from, message), member.now);
@@ -176,7 +180,7 @@ impl Members {
         is_heard
     }
 
-    /// Has a member ask whether the agent lives, unless the agent knows it already.
+    /// Makes a member probe the agent, unless the agent already knows that the member is alive.
     fn call(&mut self, place: usize) {
         let member = &mut self.members[place];
         if !member.is_known {
@@ -189,7 +193,7 @@ impl Members {
     fn send(&mut self, place: usize) {
         for output in self.members[place].mesh.take_outputs() {
             if let Output::Send(to, bytes) = output {
-                // What cannot be sent is lost, as on its way.
+                // Treat a failed send like packet loss.
                 let _ = self.sockets[place].send_to(&self.sealer.seal(&bytes), to);
             }
         }
@@ -200,7 +204,8 @@ fn later(Now { moment, wall_ms }: Now, time: Duration) -> Now {
     Now { moment: moment + time, wall_ms: wall_ms + time.as_millis() as u64 }
 }
 
-/// The kind of a message. It stands behind the sender's 8 bytes, its port and a time, whose last bytes are below 128.
+/// Returns the kind of a message. The kind follows the 8-byte sender ID and two varints (port and time). A varint ends with a
+/// byte below 128.
 fn kind(message: &[u8]) -> Option<&[u8]> {
     message.get(8..)?.split_inclusive(|byte| *byte < 128).nth(2)
 }

@@ -1,4 +1,4 @@
-//! ADD and DEL beside release 0.1.0.
+//! Compares the CNI ADD and DEL times with those of release 0.1.0.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,25 +9,25 @@ use tartan_scenarios::{Container, Lab, programs, release_0_1_0, run_plugin, wait
 
 use crate::EQUAL;
 
-/// Pods that a node adds and deletes before it is another one's turn, and how often each has its turn.
+/// Number of pods that a node adds and deletes in one round. `TURNS` is the number of rounds.
 const PODS: usize = 50;
 const TURNS: usize = 10;
 const COMMANDS: [&str; 2] = ["ADD", "DEL"];
-/// How long links of deleted pods may stay.
+/// Maximum time until the links of deleted pods are gone.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// A node with the programs of a release.
+/// A node that runs the programs of one build, with its measured times.
 pub(crate) struct Node {
     name: &'static str,
     plugin: PathBuf,
     containers: Vec<Container>,
-    /// How many links it has without pods.
+    /// The number of links on the node when it has no pods.
     links: usize,
-    /// What each command took.
+    /// The measured durations of ADD and of DEL.
     pub(crate) times: [Vec<Duration>; 2],
 }
 
-/// Two nodes have the programs of today: how far they differ is the noise.
+/// Two nodes run the current build. The difference between them shows the noise.
 #[test]
 #[ignore = "a comparison of two builds: bench/BUILD.md"]
 fn pods_beside_release_0_1_0() {
@@ -43,13 +43,13 @@ fn pods_beside_release_0_1_0() {
     ];
     for turn in 0..=TURNS {
         for place in 0..nodes.len() {
-            // Each turn begins with another node, and every second goes the other way round.
+            // Each round starts with a different node, and every second round reverses the order.
             let place = if turn.is_multiple_of(2) { place } else { nodes.len() - 1 - place };
             let next = (turn + place) % nodes.len();
             nodes[next].add_and_delete(&lab);
         }
         if turn == 0 {
-            // That was to warm up.
+            // Discard the warm-up round.
             nodes.iter_mut().for_each(|node| node.times = Default::default());
         }
     }
@@ -71,7 +71,7 @@ fn pods_beside_release_0_1_0() {
 }
 
 impl Node {
-    /// Makes its containers, numbered from `first` on.
+    /// Creates the node's containers, numbered from `first`.
     pub(crate) fn new(lab: &Lab, name: &'static str, programs: &Path, first: usize) -> Node {
         Node {
             name,
@@ -82,7 +82,7 @@ impl Node {
         }
     }
 
-    /// Connects all containers one after the other, disconnects them, and waits until nothing is left of that.
+    /// Runs ADD for all containers sequentially, then DEL, and waits until their links are gone.
     pub(crate) fn add_and_delete(&mut self, lab: &Lab) {
         for (command, times) in COMMANDS.iter().zip(&mut self.times) {
             times.extend(self.containers.iter().map(|container| call(&self.plugin, container, command)));
@@ -95,7 +95,7 @@ fn links(lab: &Lab, node: &str) -> usize {
     lab.on_node(node, &["ip", "-o", "link"]).lines().count()
 }
 
-/// Calls the plugin of a release; returns how long that took, its start included.
+/// Runs the given CNI plugin, and returns how long it took, including process startup.
 fn call(plugin: &Path, container: &Container, command: &str) -> Duration {
     let today = container.command(command);
     let environment = today.get_envs().filter_map(|(name, value)| Some((name, value?)));

@@ -1,4 +1,4 @@
-//! Pods with addresses from the blocks of other nodes, and blocks of a single address.
+//! Tests of pods that borrow addresses from other nodes' blocks, and of very small blocks.
 
 use tartan_model::Cidr;
 use tartan_scenarios::fill::{Fill, ONE_BLOCK, fill_beside_older_agent};
@@ -45,7 +45,7 @@ fn three_nodes_fill_one_block_with_many_seeds() {
     (1..=10).for_each(fill_on_etcd);
 }
 
-/// An older agent does not lend its addresses, and routes those that others have borrowed.
+/// An older agent does not lend its addresses, but it routes the addresses that other nodes have borrowed.
 #[test]
 fn older_agents_do_not_lend() {
     let Some(old) = programs_of_54023dff() else { return };
@@ -62,7 +62,7 @@ fn older_agents_do_not_lend() {
     lab.lab(&["pod", "add", "lent", "--node", "n2"]).ok();
     let refused = lab.lab(&["pod", "add", "withheld", "--node", "n2"]);
     assert!(refused.code != 0 && refused.stderr.contains("a block of node n3"), "{refused:?}");
-    // It would stop serving the network.
+    // A disabled pool that overlaps the underlay is rejected, because the older agent would stop serving the network.
     let file = lab.file("n1", "pool.yaml");
     let spec = "{cidr: 172.30.0.0/16, disabled: true}";
     std::fs::write(
@@ -176,7 +176,8 @@ fn fixed_addresses_work_on_any_node() {
     lab.assert_full(4, &[]);
 }
 
-/// The lender may have assigned an address while the borrower's entry was missing.
+/// A node requests its borrowed addresses again if their store entries were lost. Meanwhile, the lender may have assigned one
+/// of them to another pod.
 #[test]
 fn a_lost_loan_is_requested_again() {
     let lab = up("--store etcd --nodes 2 --pods 0");

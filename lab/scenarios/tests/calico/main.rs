@@ -1,10 +1,10 @@
-//! Networks as Calico's users build them: racks, distant peers, borrowed addresses, and their objects.
+//! Tests of typical Calico deployments: racks, multihop BGP peers, borrowed addresses, and Calico's API objects.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "a test fails by panicking"
 )]
 
 mod borrowing;
@@ -21,13 +21,13 @@ use tartan_scenarios::{Lab, inside, policies, run_command};
 
 const SOON: Duration = Duration::from_secs(30);
 
-/// Brings up a lab of the preset `calico` with these options.
+/// Starts a lab with the preset `calico` and the given space-separated options.
 #[track_caller]
 fn up(options: &str) -> Lab {
     Lab::up("t-calico", &["--preset", "calico"].into_iter().chain(options.split(' ')).collect::<Vec<_>>())
 }
 
-/// Applies one of Calico's objects.
+/// Applies an object of the API `projectcalico.org/v3`.
 #[track_caller]
 fn put(lab: &Lab, kind: &str, name: &str, spec: &str) {
     policies::apply(
@@ -38,7 +38,8 @@ fn put(lab: &Lab, kind: &str, name: &str, spec: &str) {
     );
 }
 
-/// Returns the address from which a pod sees a connection come, or `None` if it does not answer.
+/// Connects from the namespace `from` to the pod at `to`, and returns the source address that the pod sees. Returns `None` if
+/// the pod does not answer.
 fn caller(lab: &Lab, from: &str, to: IpAddr) -> Option<String> {
     inside(&lab.netns(from), || {
         let mut stream =
@@ -49,7 +50,7 @@ fn caller(lab: &Lab, from: &str, to: IpAddr) -> Option<String> {
     })
 }
 
-/// Starts BIRD in one of the lab's namespaces. It ends with the lab.
+/// Starts BIRD in one of the lab's namespaces. BIRD stops when the lab is removed.
 #[track_caller]
 fn start_bird(lab: &Lab, place: &str, config: &str) {
     let [file, socket] = ["conf", "ctl"].map(|end| lab.file("n1", &format!("{place}.{end}")));

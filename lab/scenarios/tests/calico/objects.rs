@@ -1,4 +1,4 @@
-//! Objects that mean in Tartan what they mean in Calico and Kubernetes.
+//! Tests that Calico and Kubernetes objects have the same meaning in Tartan.
 
 use std::net::{IpAddr, TcpListener, TcpStream};
 use std::time::Duration;
@@ -22,7 +22,7 @@ fn nodes_call_pods_from_their_own_address() {
         &format!("{{namespaceSelector: all(), ingress: {rules}}}"),
     );
     assert_eq!(callers("default/p2"), own);
-    // This is how networks behave that were stored without the key.
+    // Networks that were stored without `nodeSourceAddress` behave as with the value `block`.
     let mut network = lab.ask("n1", &["get", "clusternetwork", "default"])[0].take();
     assert_eq!(network["spec"]["nodeSourceAddress"], "uplink");
     network["spec"]["nodeSourceAddress"] = "block".into();
@@ -71,7 +71,7 @@ fn policies_of_administrators_are_enforced() {
     let in_block = format!("{}:9000", lab.blocks("n1", "n2")[0].split('/').next().unwrap());
     assert_eq!(lab.verb("n1", &["explain", "web", &in_block]).code, 1);
 
-    // Automatic host endpoints have the labels that Kubernetes and Calico give them.
+    // Automatic host endpoints get the same labels as in Kubernetes and Calico.
     put(
         &lab,
         "KubeControllersConfiguration",
@@ -108,7 +108,7 @@ fn disabled_pools_only_end_masquerading() {
     assert_eq!(source(), lab.addresses("default/p1")[0]);
     let explained = lab.verb("n1", &["explain", "p1", "192.0.2.2:80"]).ok().stdout;
     assert!(explained.starts_with("allowed: "), "{explained}");
-    // A wide range does not become a pod range when the pool inside it is disabled.
+    // A wide disabled pool must not become a pod range when a pool inside it is disabled too.
     put(&lab, "IPPool", "all", "{cidr: 0.0.0.0/0, disabled: true}");
     put(&lab, "IPPool", "next", "{cidr: 10.8.0.0/16}");
     put(&lab, "IPPool", "pods", "{cidr: 10.244.0.0/16, disabled: true}");
@@ -133,7 +133,7 @@ fn packets_to_unused_service_addresses_do_not_loop() {
     );
     let arrivals = |unused: &str, node: &str| {
         let capture = Capture::start(&lab.netns_name("n1"), &["-Q", "in", "udp port 9999 or udp port 9998"]);
-        // Once the node has answered, all neighbors are known and the loop would take no time.
+        // Ping the node first to resolve all neighbors, so that a routing loop would finish almost at once.
         shell(
             &lab,
             "outside",

@@ -1,4 +1,4 @@
-//! BGP peers that are several hops away, or that pass on routes with the nodes' own AS.
+//! Tests of BGP peers that are several hops away, or that advertise routes whose AS path contains the nodes' own AS.
 
 use tartan_scenarios::{Lab, wait_until};
 

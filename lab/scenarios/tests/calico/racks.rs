@@ -1,4 +1,4 @@
-//! Nodes in different subnets whose routers know the routes to the pods.
+//! Tests of nodes in different subnets, whose routers learn the pod routes over BGP.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use tartan_scenarios::{Capture, Lab, holds_within, wait_until};
 use crate::{SOON, caller, put, shell, start_bird, up};
 
 const NODES: [&str; 4] = ["n1", "n2", "n3", "n4"];
-/// How soon `status` must report that a router has lost its routes.
+/// Maximum time for `status` to report that a router has lost its routes.
 const DETECTION: Duration = Duration::from_secs(5);
 
 fn racks(options: &str) -> Lab {
@@ -23,7 +23,7 @@ fn racks(options: &str) -> Lab {
     lab
 }
 
-/// Asserts that all pods reach each other without a tunnel, and that every verb says so.
+/// Asserts that all pods reach each other without a tunnel, and that `status`, `peers`, `check` and `explain` report this.
 #[track_caller]
 fn assert_reports_are_good(lab: &Lab, nodes: &[&str]) {
     lab.full_within(SOON);
@@ -50,7 +50,8 @@ fn assert_reports_are_good(lab: &Lab, nodes: &[&str]) {
     assert!(explained.starts_with("allowed: ") && explained.contains("path direct"), "{explained}");
 }
 
-/// Makes a router lose the routes between the racks, and then restores them.
+/// Removes a router's routes between the racks with the script `lose`, asserts that the nodes report it, and then runs
+/// `restore`.
 #[track_caller]
 fn assert_loss_is_reported(lab: &Lab, lose: &str, restore: &str) {
     let run = |script: &str| shell(lab, "tor1", &format!("cd {}; {script}", lab.file("tor1", "").display()));
@@ -77,7 +78,7 @@ fn assert_loss_is_reported(lab: &Lab, lose: &str, restore: &str) {
 #[test]
 fn racks_behind_bird() {
     let lab = racks("--software bird");
-    // First the nodes learn of it by BGP. Then only their probes can tell.
+    // In the first case, the nodes learn of the loss through BGP. In the second case, only their probes can detect it.
     for protocols in ["rack*", "kernel*"] {
         let [lose, restore] =
             ["disable", "enable"].map(|verb| format!("birdc -s bird.ctl {verb} '\"{protocols}\"'"));
@@ -108,7 +109,7 @@ fn all_racks_can_have_one_as() {
     assert!(routes.as_array().unwrap().iter().any(has_passed), "{routes}");
 }
 
-/// The router tells the nodes nothing, so packets follow their default route.
+/// The router advertises no routes to the nodes, so packets follow the nodes' default route.
 #[test]
 fn a_gateway_that_announces_nothing_is_a_path() {
     let lab = up("--nodes 3 --pods 1 --links 2 --set paths=[direct,vxlan]");

@@ -1,4 +1,4 @@
-//! A node whose IPv6 default route comes from router advertisements keeps it, although it forwards.
+//! Tests that a node keeps an IPv6 default route from router advertisements although it enables forwarding.
 
 use std::fs;
 use std::net::{Ipv6Addr, SocketAddrV6};
@@ -15,34 +15,34 @@ use tartan_scenarios::{Lab, wait_until};
 #[test]
 fn forwarding_does_not_cost_an_advertised_default_route() {
     let lab = Lab::up("t-advertise", &["--nodes", "1", "--pods", "1", "--family", "dual"]);
-    // The first advertisement comes when the node forwards already.
+    // The first advertisement arrives after forwarding is enabled.
     assert_eq!(read(&lab, "ipv6/conf/all/forwarding"), "1");
     advertise(&lab, 600);
-    wait_for(&lab, "a later route is taken", |lab| lifetime(lab).is_some());
+    wait_for(&lab, "the advertised route is accepted", |lab| lifetime(lab).is_some());
     lab.lab(&["fault", "add", "stop", "n1"]).ok();
-    // A node that no agent ever ran on.
+    // Reset the sysctls to those of a node that never ran an agent.
     write(&lab, "ipv6/conf/eth0/accept_ra", "1");
     write(&lab, "ipv6/conf/all/forwarding", "0");
     advertise(&lab, 600);
-    wait_for(&lab, "the route comes", |lab| lifetime(lab).is_some());
-    // Without care, forwarding takes it: the test can fail.
+    wait_for(&lab, "the route is installed", |lab| lifetime(lab).is_some());
+    // Control: without the agent, enabling forwarding removes the route. This shows that the test can fail.
     write(&lab, "ipv6/conf/all/forwarding", "1");
     assert_eq!(lifetime(&lab), None, "this kernel keeps the route by itself");
     write(&lab, "ipv6/conf/all/forwarding", "0");
     advertise(&lab, 20);
-    wait_for(&lab, "the route comes again", |lab| lifetime(lab).is_some());
+    wait_for(&lab, "the route is installed again", |lab| lifetime(lab).is_some());
 
     lab.lab(&["fault", "clear"]).ok();
     assert_eq!(read(&lab, "ipv6/conf/all/forwarding"), "1");
     assert!(lifetime(&lab).is_some_and(|left| left <= 20), "{:?}", lifetime(&lab));
     advertise(&lab, 600);
-    wait_for(&lab, "the route's life is renewed", |lab| lifetime(lab).is_some_and(|left| left > 500));
+    wait_for(&lab, "the route's lifetime is renewed", |lab| lifetime(lab).is_some_and(|left| left > 500));
 
-    // Somebody turns it back; nothing but a watch on the file can tell of that.
+    // Another process resets `accept_ra`. The agent can detect this only by watching the file.
     write(&lab, "ipv6/conf/eth0/accept_ra", "1");
-    wait_for(&lab, "accept_ra is put back", |lab| read(lab, "ipv6/conf/eth0/accept_ra") == "2");
+    wait_for(&lab, "accept_ra is restored", |lab| read(lab, "ipv6/conf/eth0/accept_ra") == "2");
     advertise(&lab, 1200);
-    wait_for(&lab, "advertisements are taken", |lab| lifetime(lab).is_some_and(|left| left > 1000));
+    wait_for(&lab, "advertisements are accepted", |lab| lifetime(lab).is_some_and(|left| left > 1000));
     lab.assert_full(1, &[]);
 }
 
@@ -51,7 +51,7 @@ fn wait_for(lab: &Lab, what: &str, holds: impl Fn(&Lab) -> bool) {
     wait_until(what, Duration::from_secs(5), || holds(lab));
 }
 
-/// How long the advertised default route still holds, in seconds; None if there is none.
+/// Returns the remaining lifetime of the advertised default route in seconds, or `None` if there is no such route.
 fn lifetime(lab: &Lab) -> Option<u64> {
     let routes = lab.on_node("n1", &["ip", "-6", "route", "show", "default", "proto", "ra"]);
     let words: Vec<&str> = routes.split_whitespace().collect();
@@ -72,7 +72,7 @@ fn read(lab: &Lab, setting: &str) -> String {
     text.expect("a setting").trim().into()
 }
 
-/// The router sends one advertisement to the node (RFC 4861, section 4.2): it is a default router for so many seconds.
+/// Sends a router advertisement (RFC 4861, section 4.2) to the node, with a router lifetime of `lifetime` seconds.
 fn advertise(lab: &Lab, lifetime: u16) {
     let node = link_local(lab);
     let wire = netns::open(&lab.netns("wire")).expect("the wire");
@@ -82,18 +82,19 @@ fn advertise(lab: &Lab, lifetime: u16) {
         socket(AddressFamily::Inet6, SockType::Raw, SockFlag::empty(), SockProtocol::IcmpV6)
     });
     let socket = socket.expect("to enter").expect("a raw socket");
-    // One that a router passed on is not believed (section 6.1.2).
+    // The node ignores an advertisement whose hop limit is not 255 (RFC 4861, section 6.1.2).
     setsockopt(&socket, sockopt::Ipv6Ttl, &255).expect("a hop limit");
     let [high, low] = lifetime.to_be_bytes();
-    // Type, code, checksum (the kernel's), hop limit, flags, lifetime, reachable time, retransmission timer.
+    // The fields are type, code, checksum (set by the kernel), hop limit, flags, lifetime, reachable time and retransmission
+    // timer.
     let message = [134, 0, 0, 0, 64, 0, high, low, 0, 0, 0, 0, 0, 0, 0, 0];
-    // Its own address is tentative at first.
+    // Retry, because sending fails while the router's own address is tentative.
     wait_for(lab, "the router may send", |_| {
         sendto(socket.as_raw_fd(), &message, &to, MsgFlags::empty()).is_ok()
     });
 }
 
-/// The node's link-local address, once it may be used.
+/// Returns the link-local address of the node's uplink.
 fn link_local(lab: &Lab) -> Ipv6Addr {
     let text = lab.on_node("n1", &["ip", "-6", "-o", "address", "show", "dev", "eth0", "scope", "link"]);
     let word = text.split_whitespace().nth(3).expect("an address");

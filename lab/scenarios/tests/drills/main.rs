@@ -1,11 +1,11 @@
-//! Drills: what people and programs do to a node, and that all is as before at once, while those whom it does not
-//! concern notice nothing.
+//! Repair tests, called drills. Each damages a node's kernel state as a user or another program might. The agent must repair it
+//! quickly, and unaffected pods must lose no packets.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "a test fails by panicking"
 )]
 
 mod advertise;
@@ -21,7 +21,7 @@ use scene::Scene;
 use table::{DRILLS, Drill};
 use tartan_scenarios::figures;
 
-/// How long a repair may take where it is not measured: five times the goal.
+/// Maximum time for a repair: five times the target.
 const CEILING: Duration = Duration::from_secs(5);
 
 fn drills(attachment: &str) -> impl Iterator<Item = &'static Drill> {
@@ -29,7 +29,8 @@ fn drills(attachment: &str) -> impl Iterator<Item = &'static Drill> {
     DRILLS.iter().filter(move |drill| drill.attachments.contains(&attachment) && drill.name.contains(&only))
 }
 
-/// Once with the agent held still, which proves that the damage is one, and once as it comes.
+/// Runs a drill twice, and returns the repair time. The first run pauses the agent, to prove that the damage changes the state.
+/// The second run does not, and is retried once if it fails.
 fn rehearse(scene: &mut Scene, drill: &Drill) -> Result<Duration, String> {
     let (probes, start) = (scene.probes(drill.bystanders), Instant::now());
     scene.frozen_trial(drill.damage, CEILING)?;
@@ -42,7 +43,7 @@ fn rehearse(scene: &mut Scene, drill: &Drill) -> Result<Duration, String> {
         second
     })?;
     scene.goes_on()?;
-    // They send a packet each millisecond. A stream that had no turn on a busy machine makes up for it.
+    // Each probe sends one packet per millisecond. On a busy machine, let it continue until it has sent half of that number.
     let due = u64::try_from(start.elapsed().as_millis()).expect("a short time");
     for probe in probes {
         let outcome = probe.finish_after(due / 2);
@@ -69,7 +70,7 @@ fn rehearse_all(attachment: &str) {
         }
     }
     assert!(wrong.is_empty(), "{wrong}");
-    assert_eq!(scene.foreign(), foreign, "others' things were touched");
+    assert_eq!(scene.foreign(), foreign, "state that is not Tartan's was changed");
     scene.lab.assert_full(9, &[]);
 }
 
@@ -83,7 +84,8 @@ fn what_is_damaged_on_a_node_with_bridged_pods_comes_back() {
     rehearse_all("bridge");
 }
 
-/// Damages in a row, and rows; `TARTAN_HAILS` sets how many of these: `cargo xtask soak` runs more.
+/// The number of damages in a burst, and the default number of bursts. `TARTAN_HAILS` overrides the number of bursts; `cargo
+/// xtask soak` raises it.
 const HAIL: (usize, u64) = (12, 3);
 
 #[test]
@@ -91,10 +93,10 @@ fn a_hail_of_damages_is_weathered() {
     let hails = std::env::var("TARTAN_HAILS").map_or(HAIL.1, |text| text.parse().expect("a number"));
     for attachment in ["routed", "bridge"] {
         let mut scene = Scene::new("t-hail", attachment);
-        // What only the one who did it can undo is left out.
+        // Skip the damages that need manual cleanup, because the agent cannot undo them.
         let damages: Vec<_> = drills(attachment).filter(|drill| drill.mend.is_none()).collect();
         for seed in 1..=hails {
-            // An LCG (Knuth, MMIX): the same hail for the same seed.
+            // A linear congruential generator (Knuth, MMIX), so that a seed always gives the same burst.
             let mut state = seed;
             let mut roll = |sides: u64| {
                 state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -113,7 +115,7 @@ fn a_hail_of_damages_is_weathered() {
     }
 }
 
-/// How often each damage is done when it is measured.
+/// Number of measurements for each kind of damage.
 const TRIALS: usize = 5;
 
 #[test]
@@ -140,7 +142,7 @@ fn bench_drills() {
     println!("BENCH-END");
 }
 
-/// One trial on a node that was calm for a while, as nodes are.
+/// Measures one repair. Lets the node be idle for a moment first, as a real node usually is.
 fn measure(scene: &mut Scene, drill: &Drill) -> Duration {
     std::thread::sleep(Duration::from_millis(150));
     let time = scene.trial(drill.damage, CEILING).unwrap_or_else(|wrong| panic!("{}: {wrong}", drill.name));

@@ -1,4 +1,4 @@
-//! Pods whose interface is lost, or made on a node that is set up against it.
+//! Tests of pods whose interface is lost, and of pods on a node with unsuitable sysctl defaults.
 
 use std::fs;
 use std::os::fd::AsFd;
@@ -21,7 +21,7 @@ fn wait_for(holds: impl Fn() -> bool) {
     }
 }
 
-/// The host's end of the pod p1.
+/// Returns the name of the host-side veth of pod p1.
 fn end(witness: &mut Witness) -> String {
     let end = witness.state().node.rows.iter().find_map(|row| match row {
         Row::Link(link) if link.alias.ends_with("default/p1") => Some(link.name.to_string()),
@@ -37,21 +37,21 @@ fn a_lost_interface_is_made_anew_whenever_and_however_it_was_lost() {
         let lab = Lab::up("t-lost", &args);
         let mut witness = Witness::new(&lab, "n1", "default_p1");
         let (before, end) = (witness.state(), end(&mut witness));
-        // While no agent looks.
+        // Delete the interface while the agent is down.
         lab.lab(&["fault", "add", "kill", "n1"]).ok();
         lab.on_node("n1", &["ip", "link", "delete", &end]);
         lab.lab(&["fault", "clear"]).ok();
         witness.wait_for(&before, PATIENCE).unwrap();
         lab.assert_full(2, &[]);
-        // The host's end is taken away, and the pod's stays.
+        // Move the host-side veth to another namespace, and leave the pod's end in place.
         lab.on_node("n1", &["ip", "link", "set", &end, "netns", &lab.netns_name("outside")]);
         witness.wait_for(&before, PATIENCE).unwrap();
         lab.assert_full(2, &[]);
-        // Only the pod's end is deleted, from within.
+        // Delete the interface from inside the pod.
         lab.in_pod("p1", &["ip", "link", "delete", "eth0"]);
         witness.wait_for(&before, PATIENCE).unwrap();
         lab.assert_full(2, &[]);
-        // A host's end that was left shut is not opened before the inside is right.
+        // If the host-side veth is down, the agent must repair the pod's side before it sets the link up.
         lab.lab(&["fault", "add", "kill", "n1"]).ok();
         lab.on_node("n1", &["ip", "link", "set", &end, "down"]);
         lab.in_pod("p1", &["ip", "address", "flush", "dev", "eth0"]);
@@ -59,7 +59,7 @@ fn a_lost_interface_is_made_anew_whenever_and_however_it_was_lost() {
         witness.wait_for(&before, PATIENCE).unwrap();
         lab.assert_full(2, &[]);
         assert_eq!(lab.ask("n1", &["status"])["healthy"], true);
-        // A link without our mark is nobody we know, and the pod behind it neither.
+        // Without Tartan's alias, the link counts as foreign, and the agent must not touch it or its pod.
         lab.on_node("n1", &["ip", "link", "set", &end, "alias", "mine now"]);
         let index = || lab.on_node("n1", &["cat", &format!("/sys/class/net/{end}/ifindex")]);
         let (index_before, status) = (index(), || lab.status("n1").to_string());
@@ -69,7 +69,7 @@ fn a_lost_interface_is_made_anew_whenever_and_however_it_was_lost() {
         lab.on_node("n1", &["ip", "link", "set", &end, "alias", "tartan pod default/p1"]);
         witness.wait_for(&before, PATIENCE).unwrap();
         wait_for(|| status().contains("\"healthy\":true"));
-        // Nor is it made anew by the retry that was due: twice a second passes.
+        // A pending retry must not recreate the link either. Wait for two retry intervals of one second.
         std::thread::sleep(Duration::from_millis(2500));
         assert_eq!(index(), index_before);
     }
@@ -113,9 +113,9 @@ fn a_pod_that_cannot_be_repaired_is_named() {
     let reasons: Value = status()["reasons"].clone();
     let reason = reasons[0].as_str().expect("a reason");
     assert!(reason.contains(&name) && reason.ends_with("recreate the pod"), "{reasons}");
-    // Another namespace of that name is not that pod's, also for the next agent.
+    // A new namespace with the same name must not be taken for the pod's, even by a restarted agent.
     netns::create(&name).expect("to make it");
-    // The kernel gives the lowest free number: another namespace has to take that of the first.
+    // The kernel reuses the lowest free inode number, so create other namespaces until the new one gets a different number.
     let mut others = Vec::new();
     while number() == old {
         netns::remove(&name).expect("it is there");
@@ -124,7 +124,7 @@ fn a_pod_that_cannot_be_repaired_is_named() {
     }
     lab.lab(&["fault", "add", "kill", "n1"]).ok();
     std::thread::scope(|scope| {
-        // Waits until the node is healthy.
+        // `fault clear` blocks until the node is healthy, so run it in a thread.
         let start = scope.spawn(|| lab.lab(&["fault", "clear"]));
         wait_for(|| {
             answered().is_some_and(|status| {
@@ -157,7 +157,7 @@ fn pods_work_on_a_node_whose_defaults_are_against_them() {
         }
         lab.lab(&["pod", "add", "new", "--node", "n1"]).ok();
         lab.assert_full(3, &[]);
-        // And devices that are made anew there.
+        // Devices that the agent recreates must also work with these defaults.
         for link in ["tartan.1", "tartan0"].iter().take(if attachment.ends_with("bridge") { 2 } else { 1 }) {
             lab.on_node("n1", &["ip", "link", "delete", link]);
         }

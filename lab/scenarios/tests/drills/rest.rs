@@ -1,4 +1,4 @@
-//! At rest an agent does nothing: what it repairs, it is told of.
+//! Tests that an idle agent does not poll the kernel: repairs are triggered by notifications.
 
 use std::fs;
 use std::os::fd::AsFd;
@@ -12,11 +12,11 @@ use tartan_model::{IfName, Mtu};
 use tartan_scenarios::figures::{cpu, switches};
 use tartan_scenarios::{Lab, wait_until_traced};
 
-/// What tells of a program started, and of a kernel table read.
+/// The system calls to trace: those that start a program, and those that send a netlink request.
 const TRACED: &str = "trace=execve,execveat,fork,vfork,clone,clone3,sendto,sendmsg";
-/// Links, and addresses and routes of both families.
+/// Number of netlink dumps in one full read of the kernel state: links, and the addresses and routes of both families.
 const DUMPS_OF_A_LOOK: usize = 5;
-/// Links made and deleted in a storm.
+/// Number of times that the storm test creates and deletes a link.
 const CHANGES: usize = 100;
 
 #[test]
@@ -40,19 +40,20 @@ fn a_storm_of_foreign_links_costs_one_look_in_a_while() {
     });
     let looks = heard.lines().filter(|line| is_dump(line)).count() / DUMPS_OF_A_LOOK;
     let most = start.elapsed().as_millis() / 100 + 5;
-    assert!(looks > 1 && looks as u128 <= most, "{looks} looks, no more than {most} were due");
+    assert!(looks > 1 && looks as u128 <= most, "{looks} reads of the kernel state, expected 2 to {most}");
 }
 
 /// Checks that an idle agent with peers and pods uses little CPU time and reads nothing from the kernel.
 fn watch(how_long: Duration) {
     let lab = Lab::up("t-rest", &["--nodes", "3", "--pods", "2", "--family", "dual"]);
     let pid = lab.agent("n1");
-    // What came late of the start is done within a second.
+    // Let the remaining startup work finish, which takes less than a second.
     std::thread::sleep(Duration::from_secs(1));
     let (before, before_switches) = (cpu(pid), switches(pid));
     std::thread::sleep(how_long);
     let share = (cpu(pid) - before).as_secs_f64() / how_long.as_secs_f64() * 100.0;
-    // Aimed at is less than 0.2: a machine that is slow to come out of its own rest takes some times as much for the same.
+    // The target is below 0.2 %. The limit is higher because machines that wake slowly from idle use several times more CPU
+    // time.
     assert!(share < 1.0, "{share} % of a core");
     let woken = switches(pid) - before_switches;
     assert!(woken as f64 / how_long.as_secs_f64() < 10.0, "woken {woken} times");
@@ -60,20 +61,21 @@ fn watch(how_long: Duration) {
     let busy =
         |line: &&str| is_dump(line) || line.contains("exec") || line.contains("fork(") || is_process(line);
     assert_eq!(quiet.lines().filter(busy).collect::<Vec<_>>(), Vec::<&str>::new());
-    // The same ears hear when it does read.
+    // Control: the same trace does show a dump when the agent reads the kernel state.
     let control = trace(pid, || {
         lab.on_node("n1", &["ip", "link", "add", "foreign", "type", "bridge"]);
         std::thread::sleep(Duration::from_millis(300));
     });
-    assert!(control.lines().any(is_dump), "strace does not hear: {control}");
+    assert!(control.lines().any(is_dump), "strace shows no dump: {control}");
 }
 
-/// NLM_F_DUMP is 0x300 to a strace that does not know which netlink it is.
+/// Returns true if an strace line is a netlink dump request. strace prints `NLM_F_DUMP` as 0x300 if it does not know the
+/// netlink protocol.
 fn is_dump(line: &str) -> bool {
     line.contains("NLM_F_DUMP") || line.contains("|0x300,")
 }
 
-/// A thread is no process.
+/// Returns true if an strace line creates a process, not a thread.
 fn is_process(line: &str) -> bool {
     line.contains("clone") && !line.contains("CLONE_THREAD")
 }

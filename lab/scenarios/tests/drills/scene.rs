@@ -1,4 +1,4 @@
-//! Where a drill takes place: a lab, the node that is damaged, and the commands that damage it.
+//! The fixture of the repair tests: a lab, and methods that damage one of its nodes.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,40 +14,40 @@ use tartan_kernel::{Kernel, Marks, Request, Rtnl, netns};
 use tartan_model::{Cidr, IfName, Mtu};
 use tartan_scenarios::{Lab, Probe, State, Witness, wait_until};
 
-/// The node that is damaged, and the pod of it that is looked into.
+/// The node that is damaged, and the pod on it whose state is observed.
 const NODE: &str = "n1";
 const POD: &str = "default_p1";
-/// Pods that are sent to.
+/// The pods that receive probes.
 const PODS: [&str; 4] = ["default/p2", "default/p3", "default/p4", "default/p7"];
 
-/// Two pods that a damage does not concern. Pods p1, p4 and p7 are on n1; p2 on n2, p3 on n3.
+/// Two pods whose traffic a damage must not affect. Pods p1, p4 and p7 are on n1, p2 is on n2, and p3 is on n3.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Pair {
-    /// Two others on the node.
+    /// Two other pods on the damaged node.
     Neighbors,
-    /// Another on the node, and one on the third node.
+    /// Another pod on the damaged node, and a pod on the third node.
     Across,
-    /// On two other nodes.
+    /// Pods on the two undamaged nodes.
     Elsewhere,
 }
 
-/// A lab that is up, and what there was before any damage.
+/// A running lab, and the state of the node before any damage.
 pub(crate) struct Scene {
     pub(crate) lab: Lab,
     pub(crate) before: State,
-    /// What the node had when the damage began.
+    /// The node's kernel state just before the current damage.
     pub(crate) host: KernelState,
-    /// The host's end of the pod.
+    /// The host-side veth of the observed pod.
     pub(crate) end: IfName,
     addresses: BTreeMap<&'static str, Vec<IpAddr>>,
-    /// Whether a damage must find what it damages.
+    /// True if a damage that finds no target, or that fails, must panic.
     strict: bool,
     witness: Witness,
     saboteur: Kernel,
     netns: OwnedFd,
 }
 
-/// What others have on the node beside what the lab gave it.
+/// Commands that add links, addresses, routes and neighbors that are not Tartan's. The agent must leave them alone.
 const FOREIGN: [&str; 5] = [
     "ip link add ttffffffffffff type veth peer name foreign",
     "ip link set ttffffffffffff up",
@@ -83,7 +83,7 @@ impl Scene {
         }
     }
 
-    /// Does the damage and waits until it is undone: the time, the kernel's own for the damage included.
+    /// Applies the damage and waits until it is repaired. Returns the elapsed time, including the time to apply the damage.
     pub(crate) fn trial(&mut self, damage: fn(&mut Scene), patience: Duration) -> Result<Duration, String> {
         self.host = self.saboteur.read(&[]).expect("the node's kernel");
         let start = std::time::Instant::now();
@@ -92,7 +92,7 @@ impl Scene {
         Ok(start.elapsed())
     }
 
-    /// The same with the agent held still until the damage was seen.
+    /// Applies the damage while the agent is paused, checks that the state changed, and then waits for the repair.
     pub(crate) fn frozen_trial(&mut self, damage: fn(&mut Scene), patience: Duration) -> Result<(), String> {
         self.host = self.saboteur.read(&[]).expect("the node's kernel");
         self.signal(nix::sys::signal::Signal::SIGSTOP);
@@ -101,7 +101,7 @@ impl Scene {
         let harmless = self.witness.state() == self.before;
         self.signal(nix::sys::signal::Signal::SIGCONT);
         if harmless {
-            return Err("the damage is none".into());
+            return Err("the damage did not change the state".into());
         }
         self.witness.wait_for(&self.before, patience).map(drop)
     }
@@ -116,7 +116,7 @@ impl Scene {
             let tasks = fs::read_dir(format!("/proc/{pid}/task")).expect("the agent is there");
             tasks.flatten().all(stopped)
         };
-        wait_until("the agent is held still", Duration::from_secs(5), all);
+        wait_until("the agent is paused", Duration::from_secs(5), all);
     }
 
     fn signal(&self, signal: nix::sys::signal::Signal) {
@@ -124,18 +124,18 @@ impl Scene {
         nix::sys::signal::kill(pid, signal).expect("the agent is there");
     }
 
-    /// Whether an address is that of the pod on the second node.
+    /// Returns true if `range` contains an address of the pod on the second node.
     pub(crate) fn is_remote(&self, range: &Cidr) -> bool {
         self.addresses["default/p2"].iter().any(|address| range.contains(*address))
     }
 
-    /// Takes away every row of ours that the test accepts.
+    /// Removes each of Tartan's kernel rows for which `test` returns true.
     pub(crate) fn remove(&mut self, test: impl Fn(&Scene, &Row) -> bool) {
         let rows: Vec<Row> = self.host.rows.iter().filter(|row| test(self, row)).cloned().collect();
         self.take(rows.into_iter().map(|row| Step::Remove { row }).collect());
     }
 
-    /// Changes rows in place.
+    /// Replaces each kernel row for which `to` returns a new row.
     pub(crate) fn change(&mut self, to: impl Fn(&Scene, &Row) -> Option<Row>) {
         let steps = self
             .host
@@ -145,7 +145,7 @@ impl Scene {
         self.take(steps.collect());
     }
 
-    /// Changes a link in place.
+    /// Modifies a link in place. The name `END` means the pod's host-side veth.
     pub(crate) fn change_link(&mut self, name: &str, to: impl Fn(&mut Link)) {
         let name: IfName = if name == "END" { self.end.clone() } else { name.parse().expect("a name") };
         self.change(|_, row| match row {
@@ -168,7 +168,7 @@ impl Scene {
         }
     }
 
-    /// One damage after the other, whether those before are repaired or not: the time from the last one on.
+    /// Applies a burst of damages without waiting for repairs in between. Returns the repair time after the last one.
     pub(crate) fn hail(
         &mut self,
         damages: impl Iterator<Item = (fn(&mut Scene), Duration)>,
@@ -184,14 +184,14 @@ impl Scene {
         self.witness.wait_for(&self.before, patience)
     }
 
-    /// Writes a setting below /proc/sys/net; `END` stands for the host's end of the pod.
+    /// Writes a sysctl below /proc/sys/net. `END` in the path is replaced with the name of the pod's host-side veth.
     pub(crate) fn write(&self, path: &str, value: &str) {
         let path = Path::new("/proc/sys/net").join(path.replace("END", self.end.as_str()));
         let written = netns::run_in(self.netns.as_fd(), || fs::write(&path, value)).expect("to enter");
         assert!(written.is_ok() || !self.strict, "{}: {written:?}", path.display());
     }
 
-    /// Gives a link a name that is none of ours.
+    /// Renames a link to a name that Tartan does not use.
     pub(crate) fn rename(&mut self, name: &str) {
         let name = name.replace("END", self.end.as_str());
         let renamed = netns::run_in(self.netns.as_fd(), || {
@@ -201,7 +201,7 @@ impl Scene {
         assert!(output.status.success() || !self.strict, "{name}: {output:?}");
     }
 
-    /// Deletes every route of the main table, whosever it is, as `ip route flush table main` does.
+    /// Deletes every route of the main table, including those that are not Tartan's, like `ip route flush table main`.
     pub(crate) fn flush_routes(&mut self) {
         let mut rtnl = Rtnl::open_in(self.netns.as_fd()).expect("the node's kernel");
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
@@ -215,12 +215,12 @@ impl Scene {
                 }
                 _ => None,
             });
-            // What goes with another need not be there any more.
+            // Ignore errors: deleting one route can remove another.
             rtnl.request(routes.collect());
         }
     }
 
-    /// Puts back the foreign routes that were flushed.
+    /// Restores the flushed routes that are not Tartan's.
     pub(crate) fn restore_routes(&self) {
         for route in [
             "172.30.0.0/16 dev eth0 proto kernel scope link src 172.30.0.1",
@@ -231,13 +231,13 @@ impl Scene {
             let words = route.split(' ');
             self.lab.on_node(NODE, &["ip", "route", "add"].into_iter().chain(words).collect::<Vec<_>>());
         }
-        // The kernel's own for link-local addresses, which every link with IPv6 has.
+        // Restore the link-local route that the kernel adds to every link with IPv6.
         for link in ["eth0", "ttffffffffffff"] {
             self.lab.on_node(NODE, &["ip", "route", "replace", "fe80::/64", "dev", link, "proto", "kernel"]);
         }
     }
 
-    /// What others have: addresses, neighbours and IPv4 routes that have nothing of us.
+    /// Returns the node's IPv4 addresses, IPv4 routes and permanent neighbors that are not Tartan's.
     pub(crate) fn foreign(&self) -> Vec<String> {
         let lists = ["-o -4 address", "-4 route", "neigh show nud permanent"].map(|what| {
             self.lab.on_node(NODE, &["ip"].into_iter().chain(what.split(' ')).collect::<Vec<_>>())
@@ -253,7 +253,7 @@ impl Scene {
         lines
     }
 
-    /// A thousand packets a second in each family, between pods that the damage does not concern.
+    /// Starts probes of 1,000 packets per second in each family, between pods that the damage must not affect.
     pub(crate) fn probes(&self, pair: Pair) -> Vec<Probe> {
         let (from, to) = match pair {
             Pair::Neighbors => ("default_p4", "default/p7"),
@@ -265,7 +265,7 @@ impl Scene {
         self.addresses[to].iter().map(start).collect()
     }
 
-    /// Whether the pod whose node was damaged reaches others at once, on its node and beyond.
+    /// Checks that the observed pod reaches pods on its own node and on another node, without packet loss.
     pub(crate) fn goes_on(&self) -> Result<(), String> {
         let from = self.lab.netns(POD);
         let others = ["default/p4", "default/p2"].into_iter().flat_map(|pod| &self.addresses[pod]);
@@ -281,7 +281,7 @@ impl Scene {
     }
 }
 
-/// An MTU that is none of ours.
+/// Returns an MTU that differs from all those that Tartan sets.
 pub(crate) fn another_mtu() -> Mtu {
     1400.try_into().expect("an MTU")
 }

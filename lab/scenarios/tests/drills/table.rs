@@ -1,24 +1,24 @@
-//! The damages. Each is something that people, or other programs, do to a node; afterwards all has to be as before.
+//! The list of damages. Each is a change that a user or another program might make to a node, and that the agent must repair.
 
 use tartan_dataplane::{Fdb, LinkKind, Neighbor, Route, RouteKind, Row};
 use tartan_model::Mac;
 
 use crate::scene::{Pair, Scene, another_mtu};
 
-/// A damage, and who is not concerned by it.
+/// One kind of damage, and the pods that it must not affect.
 pub(crate) struct Drill {
     pub(crate) name: &'static str,
-    /// The attachments that it is another damage with.
+    /// The attachment modes to run the drill with. Modes in which it would test nothing new are left out.
     pub(crate) attachments: &'static [&'static str],
-    /// Two pods whose packets it must not cost.
+    /// Two pods that must lose no packets during the drill.
     pub(crate) bystanders: Pair,
     pub(crate) damage: fn(&mut Scene),
-    /// What only the one who did it can undo.
+    /// Manual cleanup, for the part of the damage that the agent must not undo.
     pub(crate) mend: Option<fn(&Scene)>,
 }
 
 impl Drill {
-    /// Undoes what the agent must not.
+    /// Runs the drill's manual cleanup, if it has one.
     pub(crate) fn mend(&self, scene: &Scene) {
         if let Some(mend) = self.mend {
             mend(scene);

@@ -1,4 +1,4 @@
-//! The uplink changes, goes and comes back: the node keeps its block and id, and the peers follow.
+//! Tests that a node keeps its block and ID, and that its peers adapt, when its uplink changes, disappears and returns.
 
 use std::fs;
 use std::os::fd::AsFd;
@@ -14,7 +14,7 @@ fn node(lab: &Lab, commands: &[&str]) {
     }
 }
 
-/// The id and the blocks of the node, as another node knows it, and where that reaches it.
+/// Returns n1's ID, and n1's blocks and address as n2 sees them.
 fn known(lab: &Lab) -> (Value, Value, String) {
     let peers = lab.ask("n2", &["peers"]);
     let row = peers.as_array().expect("a list").iter().find(|row| row["node"] == "n1").expect("n1");
@@ -22,7 +22,7 @@ fn known(lab: &Lab) -> (Value, Value, String) {
     (id, row["blocks"].clone(), row["address"].as_str().unwrap_or_default().to_owned())
 }
 
-/// A node that is not healthy says so by its exit code, too.
+/// Returns n1's status, ignoring the exit code, which is nonzero for an unhealthy node.
 fn status(lab: &Lab) -> Value {
     lab.status("n1")
 }
@@ -37,7 +37,7 @@ fn wait_until_healthy(lab: &Lab, healthy: bool) {
     wait_for("the node's health", || status(lab)["healthy"] == healthy);
 }
 
-/// The peers' ways to the node are in their kernels.
+/// Waits until no node has pending changes, and asserts that all pods reach each other.
 fn assert_settled(lab: &Lab) {
     wait_for("nothing is left to do", || {
         ["n1", "n2", "n3"].iter().all(|node| lab.ask(node, &["plan"])["steps"] == serde_json::json!([]))
@@ -56,7 +56,7 @@ fn the_uplink_changes_and_goes_and_comes_back() {
     assert_eq!(address, "172.30.0.1");
     let with = |address: &str| (id.clone(), blocks.clone(), address.to_owned());
 
-    // Another address, as of a new lease.
+    // Change the address, as a new DHCP lease would.
     node(
         &lab,
         &[
@@ -65,25 +65,25 @@ fn the_uplink_changes_and_goes_and_comes_back() {
             "ip route add default via 172.30.255.254",
         ],
     );
-    wait_for("the peers follow", || known(&lab) == with("172.30.0.101"));
+    wait_for("the peers learn the new address", || known(&lab) == with("172.30.0.101"));
     assert_settled(&lab);
 
-    // The new one first, as people do it.
+    // Change it back, this time adding the new address before deleting the old one.
     node(&lab, &["ip address add 172.30.0.1/16 dev eth0", "ip address del 172.30.0.101/16 dev eth0"]);
     node(&lab, &["ip address replace 172.30.0.1/16 dev eth0", "ip route replace default via 172.30.255.254"]);
-    wait_for("the peers follow back", || known(&lab) == with("172.30.0.1"));
+    wait_for("the peers learn the original address", || known(&lab) == with("172.30.0.1"));
     assert_settled(&lab);
 
-    // Another name.
+    // Rename the uplink.
     node(&lab, &["ip link set eth0 down", "ip link set eth0 name up0"]);
     wait_until_healthy(&lab, false);
-    assert_eq!(known(&lab), with("172.30.0.1"), "an uplink that is down for a while keeps its place");
+    assert_eq!(known(&lab), with("172.30.0.1"), "a node keeps its address and blocks while its uplink is down");
     node(&lab, &["ip link set up0 up", "ip route add default via 172.30.255.254"]);
     wait_until_healthy(&lab, true);
     assert_eq!(status(&lab)["uplink"]["interface"], "up0");
     assert_settled(&lab);
 
-    // Gone, and there again.
+    // Delete the uplink, and create it again.
     node(&lab, &["ip link delete up0"]);
     wait_until_healthy(&lab, false);
     assert_eq!(known(&lab), with("172.30.0.1"));
@@ -98,7 +98,7 @@ fn the_uplink_changes_and_goes_and_comes_back() {
     }
 }
 
-/// The lab names the interface; here the node shall find it by itself.
+/// Removes `interface` from n1's configuration, so that the agent must detect the uplink from its routes.
 fn find_uplink_by_route(lab: &Lab) {
     lab.lab(&["fault", "add", "stop", "n1"]).ok();
     let file = lab.file("n1", "tartand.toml");
@@ -108,7 +108,7 @@ fn find_uplink_by_route(lab: &Lab) {
     lab.lab(&["fault", "clear"]).ok();
 }
 
-/// A new link from the node to the wire, with the old address.
+/// Connects n1 to the lab's switch with a new link that has the original address.
 fn plug(lab: &Lab) {
     let (wire, place) = (netns::open(&lab.netns("wire")).unwrap(), netns::open(&lab.netns("n1")).unwrap());
     let [port, bridge, uplink] = ["port0", "wire", "eth0"].map(|name| name.parse().expect("a name"));

@@ -1,4 +1,4 @@
-//! What clients notice while policies change, or while the agent is away.
+//! Tests of what clients see while policies change or while the agent is down.
 
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,17 +14,17 @@ use crate::service_mesh::{CLIENT, GREETING, HAS_PROXY, HTTP, PATIENCE, Pod, Serv
 
 const PODS: [Pod<'static>; 3] =
     [("shop/web", "n1", HAS_PROXY), ("shop/frontend", "n2", CLIENT), ("shop/quiet", "n1", CLIENT)];
-/// A path that the policy is about, and one that is never allowed.
+/// A path that the policy can allow, and a path that is never allowed.
 const ALLOWED: &str = "/users";
 const DENIED: &str = "/admin";
-/// How often the agent is killed.
+/// Number of times that the agent is killed.
 const KILLS: usize = 5;
-/// How long requests may fail once the agent is started again.
+/// How long requests may still fail after the agent is started again.
 const AWAY: Duration = Duration::from_millis(500);
-/// How soon after `apply --wait` an answer follows the new policy.
+/// Maximum latency of the first request after `apply --wait`.
 const SOON: Duration = Duration::from_millis(100);
 
-/// Allows requests with a method for one path, and all that comes to Envoy's port for other protocols.
+/// Returns a policy that allows `method` on the path `ALLOWED`, and all connections to Envoy's non-HTTP port.
 fn policy(method: &str) -> String {
     let http = format!("{{methods: [{method}], paths: [{{exact: {ALLOWED}}}]}}");
     let others = format!("{{action: Allow, protocol: TCP, destination: {{ports: [{TCP}]}}}}");
@@ -34,16 +34,16 @@ fn policy(method: &str) -> String {
     )
 }
 
-/// A request that was made.
+/// The path, timing and result of one request.
 struct Asked {
     path: &'static str,
     begun: Instant,
     ended: Instant,
-    /// None if the connection did not last.
+    /// The HTTP status, or `None` if the connection failed.
     status: Option<u16>,
 }
 
-/// Has a thread end, also if this one panics.
+/// Sets a flag when dropped, so that a worker thread stops even if this thread panics.
 struct StopOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {
@@ -52,7 +52,7 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// Sends requests one after the other while something happens, and returns them.
+/// Sends requests continuously while `act` runs, and returns their results. Asserts that no denied request succeeded.
 #[track_caller]
 fn while_asking(mesh: &ServiceMesh, act: impl FnOnce()) -> Vec<Asked> {
     let is_over = AtomicBool::new(false);
@@ -73,7 +73,7 @@ fn ask_until(mesh: &ServiceMesh, is_over: &AtomicBool) -> Vec<Asked> {
     let mut asked = Vec::new();
     let mut caller = None;
     loop {
-        // One more round begins after the end: it shows what holds from then on.
+        // Run one more round after the stop signal, to record the final behavior.
         let is_last = is_over.load(Ordering::Relaxed);
         for path in [ALLOWED, DENIED] {
             let begun = Instant::now();
@@ -102,7 +102,7 @@ fn wait_until_served(mesh: &ServiceMesh) {
     });
 }
 
-/// Kills the agent of the server's node, and starts it at once; returns when.
+/// Kills and restarts the agent on the server's node, and waits until requests are served. Returns the time of the restart.
 #[track_caller]
 fn restart(mesh: &ServiceMesh) -> Instant {
     mesh.lab.end_agent("n1", Signal::SIGKILL);
@@ -112,7 +112,8 @@ fn restart(mesh: &ServiceMesh) -> Instant {
     start
 }
 
-/// While the agent is gone, nobody can ask whether a connection may be: new ones are closed, and open ones go on.
+/// Asserts that Envoy closes new connections while the agent is down and cannot authorize them, and that established
+/// connections continue.
 #[track_caller]
 fn assert_new_connections_are_closed(mesh: &ServiceMesh) {
     let server = mesh.at("shop/web", TCP);
@@ -120,13 +121,13 @@ fn assert_new_connections_are_closed(mesh: &ServiceMesh) {
     let mut open = call();
     assert_eq!(open.exchange(b"ping").unwrap(), b"ping");
     mesh.lab.end_agent("n1", Signal::SIGKILL);
-    assert_eq!(open.exchange(b"ping").unwrap(), b"ping", "it was open before");
+    assert_eq!(open.exchange(b"ping").unwrap(), b"ping", "an established connection continues");
     let is_closed = match call().exchange(b"ping") {
         Ok(answer) => answer.is_empty(),
-        // That is silence.
+        // `WouldBlock` is a read timeout, which means that the connection is still open.
         Err(error) => error.kind() != ErrorKind::WouldBlock,
     };
-    assert!(is_closed, "nobody was asked about it");
+    assert!(is_closed, "a connection stayed open without authorization");
     mesh.lab.start_agent("n1");
 }
 
@@ -147,7 +148,7 @@ fn the_next_request_on_an_open_connection_is_judged_by_the_new_policy() {
         }
     }
     times.sort();
-    // Other tests may load the machine at times.
+    // Check only the lower quartile, because other tests may load the machine.
     assert!(times[times.len() / 4] < SOON, "{times:?}");
 }
 
@@ -157,11 +158,12 @@ fn requests_wait_or_fail_for_a_moment_while_the_agent_restarts() {
     policies::apply(&mesh.lab, &policy("GET"));
     let quiet = mesh.at("shop/quiet", 80).ip();
     let probe = Probe::start(&mesh.netns("shop/frontend"), quiet, Duration::from_millis(5));
-    // The policy allows TCP only, and these are datagrams. No other node judges them.
+    // This UDP probe must always be denied, because the policy allows only TCP. Both pods are on n1, so only n1 evaluates the
+    // policy.
     let web = mesh.at("shop/web", HTTP).ip();
     let shut = Probe::start(&mesh.netns("shop/quiet"), web, Duration::from_millis(5));
     let mut config = mesh.sidecar("shop/web");
-    // On a busy machine an agent may need longer to start than the example lets requests wait.
+    // Raise the timeout and retries: on a busy machine, the agent may start more slowly than the example configuration allows.
     let mut patient = config.clone();
     config::set(&mut patient, "timeout", &"5s".into());
     config::set(&mut patient, "num_retries", &1000.into());
@@ -181,8 +183,8 @@ fn requests_wait_or_fail_for_a_moment_while_the_agent_restarts() {
     let mut starts = Vec::new();
     let asked = while_asking(&mesh, || starts.extend((0..KILLS).map(|_| restart(&mesh))));
     let failed = asked.iter().filter(|it| !has_answer(it));
-    assert!(failed.clone().all(|it| it.status == Some(503)), "errors are no denials");
-    assert!(failed.count() > 0, "the agent was away");
+    assert!(failed.clone().all(|it| it.status == Some(503)), "failed requests get 503, not 403");
+    assert!(failed.count() > 0, "some requests fail while the agent is down");
     let back = |start: &Instant| {
         let served = asked.iter().find(|it| it.begun > *start && it.status == Some(200));
         served.expect("a request").ended - *start
@@ -194,7 +196,7 @@ fn requests_wait_or_fail_for_a_moment_while_the_agent_restarts() {
     let outcome = probe.finish();
     assert!(outcome.lost.is_empty(), "{outcome:?}");
     let outcome = shut.finish();
-    assert_eq!(outcome.sent, outcome.lost.len() as u64, "the kernel denies it all the while");
+    assert_eq!(outcome.sent, outcome.lost.len() as u64, "the kernel drops all denied datagrams");
 }
 
 #[test]
@@ -215,7 +217,7 @@ fn the_service_mesh_is_switched_off_and_on_again_under_load() {
         for _ in 0..2 {
             wait_until_served(&mesh);
             switch(false);
-            assert!(!is_greeted(&client, greeting), "rules about requests allow nothing now");
+            assert!(!is_greeted(&client, greeting), "HTTP rules allow nothing while the service mesh is off");
             switch(true);
         }
         wait_until_served(&mesh);

@@ -1,4 +1,4 @@
-//! Cases in which nobody can judge a request, or the client is not who it claims to be.
+//! Tests that requests are denied if no proxy can authorize them, or if the client uses a false identity.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
@@ -23,7 +23,7 @@ spec:
     source: {serviceAccounts: {names: [frontend]}}
     http: {methods: [POST]}
 ";
-/// Has a proxy take what is sent to another port, which it does not know of.
+/// An nftables rule that redirects port 9000 to the proxy's port, without the proxy knowing the original destination.
 const REDIRECT: &str = "table ip nat { chain redirected { \
     type nat hook prerouting priority -100; tcp dport 9000 redirect to :8443; }; }";
 
@@ -33,7 +33,7 @@ fn without_a_proxy_that_asks_rules_about_requests_let_nothing_in() {
     let Some(mesh) = ServiceMesh::up("t-closed", "sqlite", &pods) else { return };
     let client = mesh.netns("shop/frontend");
     let greeting = mesh.at("shop/web", GREETING);
-    wait_until("it greets without a policy", PATIENCE, || is_greeted(&client, greeting));
+    wait_until("the server is reachable without a policy", PATIENCE, || is_greeted(&client, greeting));
     policies::apply(&mesh.lab, POLICY);
     assert!(!is_greeted(&client, greeting), "there is no proxy");
     mesh.wait_for_condition("n1", "NobodyAsks");
@@ -42,7 +42,7 @@ fn without_a_proxy_that_asks_rules_about_requests_let_nothing_in() {
     let run = mesh.lab.verb("n1", &explain);
     assert!(run.code == 1 && run.json()["reason"].as_str().unwrap().contains("proxy"), "{run:?}");
 
-    // Another process in the pod has the agent's name before the pod says that it has a proxy.
+    // Another process in the pod binds the authorizer's abstract socket name before the pod gets the proxy label.
     let name = SocketAddr::from_abstract_name("tartan-authz").unwrap();
     let other = inside(&mesh.netns("shop/web"), || UnixListener::bind_addr(&name)).unwrap();
     mesh.lab.lab(&["pod", "label", "shop/web", "tartan.dev/proxy=envoy"]).ok();
@@ -71,24 +71,26 @@ fn nobody_passes_with_the_identity_of_another() {
     assert_eq!(ask("shop/frontend", "frontend", "POST", &[]), 200);
     assert_eq!(ask("jobs/batch", "batch", "GET", &[]), 200);
     assert_eq!(ask("jobs/batch", "batch", "POST", &[]), 403);
-    // A header that only a waypoint may write.
+    // A forged header. Only a waypoint is trusted to set it.
     let forged = ("x-forwarded-client-cert", "URI=spiffe://cluster.local/ns/shop/sa/frontend");
     assert_eq!(ask("jobs/batch", "batch", "POST", &[forged]), 403);
-    // A certificate that was taken from another pod. Not even what everybody may do is allowed.
+    // A certificate stolen from another pod. Even requests that every client may send are denied.
     assert_eq!(ask("jobs/batch", "frontend", "GET", &[]), 403);
     wait_until("the other account is reported", PATIENCE, || {
         let rows = mesh.lab.ask("n1", &["denied"]);
         let of_batch = |row: &&Value| row["from"]["pod"] == "jobs/batch";
         rows.as_array().unwrap().iter().filter(of_batch).any(|row| row["reason"] == "certificate")
     });
-    // The node reaches its pods. Others may have its address, too, if nobody knows which connection it is.
+    // A node may always reach its own pods. But other clients can appear with the node's address, so the request fails if the
+    // agent cannot identify the connection, as after this redirect.
     mesh.lab.in_pod("shop/web", &["nft", REDIRECT]);
     let by_node =
         |port| mesh.call("n1", "frontend", mesh.at("shop/web", port)).request("GET", "/admin", &[]).unwrap();
     assert_eq!([HTTP, 9000].map(by_node), [200, 503]);
 }
 
-/// Envoy asks about other protocols than HTTP only when the client has sent something. The greeting is out by then.
+/// For non-HTTP protocols, Envoy asks the agent only after the client has sent data. By then a server that speaks first has
+/// sent its greeting, so the kernel must block denied clients.
 #[test]
 fn a_server_that_speaks_first_says_nothing_to_those_whom_the_kernel_denies() {
     const POLICY: &str = "
@@ -107,7 +109,7 @@ spec:
     let Some(mesh) = ServiceMesh::up("t-greeting", "sqlite", &pods) else { return };
     policies::apply(&mesh.lab, POLICY);
     let mut config = mesh.sidecar("shop/web");
-    // The pod's responder takes the place of the database behind Envoy.
+    // The pod's responder stands in for the database behind Envoy.
     let clusters = config["static_resources"]["clusters"].as_array_mut().unwrap();
     let database = clusters.iter_mut().find(|cluster| cluster["name"] == "database").unwrap();
     config::set(database, "port_value", &GREETING.into());
@@ -119,5 +121,5 @@ spec:
         assert!(!is_connected(&mesh.netns("jobs/batch"), mesh.at("shop/web", port)), "{port}");
     }
     let (friend, greeting) = (mesh.netns("shop/frontend"), mesh.at("shop/web", GREETING));
-    wait_until("it greets who is allowed", PATIENCE, || is_greeted(&friend, greeting));
+    wait_until("an allowed client gets the greeting", PATIENCE, || is_greeted(&friend, greeting));
 }

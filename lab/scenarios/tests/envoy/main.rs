@@ -1,10 +1,10 @@
-//! Rules about requests and certificates, with unmodified builds of Envoy in pods. `cargo xtask envoy` downloads them.
+//! Tests of HTTP and certificate rules, with unmodified Envoy builds in pods. `cargo xtask envoy` downloads the builds.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "a test fails by panicking"
 )]
 
 mod changes;

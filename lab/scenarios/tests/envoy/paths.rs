@@ -1,4 +1,4 @@
-//! Paths that are written to get past a rule. Envoy passes them on as they are.
+//! Tests with URL paths that are crafted to bypass a rule. Envoy is configured not to normalize them.
 
 use serde_json::json;
 use tartan_scenarios::envoy::config;
@@ -64,7 +64,7 @@ fn no_path_opens_what_a_prefix_does_not_contain() {
     config::set(&mut config, "path_with_escaped_slashes_action", &json!("KEEP_UNCHANGED"));
     let _envoy = mesh.start("shop/web", &config);
     let server = mesh.at("shop/web", HTTP);
-    // Envoy closes the connection after some of them.
+    // Use a new connection for each path, because Envoy closes the connection after some of them.
     let status = |path: &str| mesh.call("shop/frontend", "frontend", server).request("GET", path, &[]);
     for path in ALLOWED {
         assert_eq!(status(path).unwrap(), 200, "{path:?}");

@@ -1,4 +1,4 @@
-//! Who may send which request.
+//! Tests that HTTP requests are authorized by method, path and service account.
 
 use serde_json::Value;
 use tartan_scenarios::envoy::{Caller, Envoy, VERSIONS, cached, config};
@@ -6,10 +6,11 @@ use tartan_scenarios::{metrics, policies, wait_until};
 
 use crate::service_mesh::{CLIENT, HAS_PROXY, HTTP, PATIENCE, ServiceMesh, TCP};
 
-/// The stores of the labs. All versions of Envoy are tried with the first one only.
+/// The stores to test with. Only the first store is tested with all Envoy versions.
 const STORES: [&str; 2] = ["sqlite", "gossip"];
 
-/// The first policy is the example of Calico's documentation ("Use HTTP methods and paths in policy rules").
+/// The policies under test. The first is the example from Calico's documentation ("Use HTTP methods and paths in policy
+/// rules").
 const POLICIES: &str = "
 apiVersion: projectcalico.org/v3
 kind: GlobalNetworkPolicy
@@ -36,7 +37,7 @@ spec:
     destination: {ports: [8445]}
 ";
 
-/// Who asks for what, and the answer.
+/// Test cases: client pod, method, path and expected status.
 const REQUESTS: [(&str, &str, &str, u16); 12] = [
     ("shop/frontend", "GET", "/projects/calico", 200),
     ("shop/frontend", "GET", "/projects/calico/7", 403),
@@ -105,7 +106,7 @@ fn metrics_count_what_proxies_ask() {
     }
 }
 
-/// Each client has one connection for all of its requests.
+/// Asserts that each request gets its expected status. Each client sends all its HTTP requests on one connection.
 #[track_caller]
 fn assert_judged(mesh: &ServiceMesh, about: &str) {
     let addresses = mesh.lab.addresses("shop/web");
@@ -128,7 +129,7 @@ fn echoes(caller: &mut Caller) -> bool {
     caller.exchange(b"ping").is_ok_and(|answer| answer == b"ping")
 }
 
-/// Envoy's own log names the policy that decided.
+/// Asserts that Envoy's access log names the policy that allowed a request.
 #[track_caller]
 fn assert_logged(envoy: &Envoy) {
     let is_logged = || {
@@ -138,7 +139,7 @@ fn assert_logged(envoy: &Envoy) {
     wait_until("the access log names the policy", PATIENCE, is_logged);
 }
 
-/// The command line says the same as Envoy, and reports what was refused.
+/// Asserts that `tartan explain` agrees with Envoy's results, and that `tartan denied` lists a denied request.
 #[track_caller]
 fn assert_explained(mesh: &ServiceMesh) {
     let server = format!("shop/web:{HTTP}");
@@ -150,7 +151,7 @@ fn assert_explained(mesh: &ServiceMesh) {
     let explained = mesh.lab.ask("n2", &["explain", "jobs/batch", &server]);
     let calls = explained["calls"].as_array().unwrap();
     assert!(calls.iter().filter_map(Value::as_str).any(|call| call.contains("/users")), "{explained}");
-    // Without the query, which may contain secrets.
+    // The report omits the query string, which may contain secrets.
     let row = mesh.refused("n1", "jobs/batch", "/orders");
     assert!(row["reason"] == "policy" && row["request"]["method"] == "POST", "{row}");
 }

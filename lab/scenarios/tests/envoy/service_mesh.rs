@@ -1,4 +1,4 @@
-//! A lab whose pods are in a service mesh: each has a service account and a certificate of its own.
+//! A lab whose pods are in a service mesh. Each pod has its own service account and certificate.
 
 use std::io::{self, Read};
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -10,23 +10,23 @@ use tartan_scenarios::envoy::{Caller, Envoy, Pki, VERSIONS, cached, config};
 use tartan_scenarios::{Lab, inside, policies, wait_until};
 use tempfile::TempDir;
 
-/// The ports of the sidecar in the documentation's example, for HTTP and for other protocols.
+/// The sidecar's ports for HTTP and for other protocols, as in the documentation's example.
 pub(crate) const HTTP: u16 = 8443;
 pub(crate) const TCP: u16 = 8445;
-/// Where the lab's pods greet whoever connects, without a proxy.
+/// The port on which lab pods send a greeting to every client, without a proxy.
 pub(crate) const GREETING: u16 = 80;
-/// How long conditions and reports may take.
+/// Maximum time for a condition or a report to appear.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
-/// How long is waited for what must not come.
+/// How long to wait before concluding that a connection or greeting is blocked.
 const SILENCE: Duration = Duration::from_millis(500);
 
-/// Labels of a pod whose Envoy asks the agent.
+/// Labels of a pod whose Envoy requests authorization from the agent.
 pub(crate) const HAS_PROXY: &[(&str, &str)] = &[("app", "tradingapp"), ("tartan.dev/proxy", "envoy")];
 
-/// Labels of others.
+/// Labels of a client pod: none.
 pub(crate) const CLIENT: &[(&str, &str)] = &[];
 
-/// A pod to be made: `NAMESPACE/NAME`, its node and its labels. The service account is called like the pod.
+/// A pod to create: `NAMESPACE/NAME`, its node and its labels. Its service account has the same name as the pod.
 pub(crate) type Pod<'a> = (&'a str, &'a str, &'a [(&'a str, &'a str)]);
 
 /// A lab of two nodes with `serviceMesh: true`.
@@ -38,7 +38,7 @@ pub(crate) struct ServiceMesh {
 }
 
 impl ServiceMesh {
-    /// Brings it up; None if there is no Envoy, and the test is to be skipped.
+    /// Starts the lab with these pods. Returns `None` if Envoy was not downloaded; the test must then be skipped.
     #[track_caller]
     pub(crate) fn up(name: &str, store: &str, pods: &[Pod<'_>]) -> Option<ServiceMesh> {
         let envoy = cached(VERSIONS[0])?;
@@ -68,19 +68,19 @@ impl ServiceMesh {
         Envoy::start(&self.envoy, &self.netns(pod), config)
     }
 
-    /// The sidecar of the documentation's example, for a pod.
+    /// Returns a pod's sidecar configuration, based on the documentation's example.
     pub(crate) fn sidecar(&self, pod: &str) -> Value {
         config::sidecar(self.pki.folder(), pod.split_once('/').unwrap().1)
     }
 
-    /// A port of a pod, by its IPv4 address.
+    /// Returns a pod's IPv4 address with the given port.
     #[track_caller]
     pub(crate) fn at(&self, pod: &str, port: u16) -> SocketAddr {
         let address = self.lab.addresses(pod).into_iter().find(IpAddr::is_ipv4);
         SocketAddr::new(address.expect("an IPv4 address"), port)
     }
 
-    /// Connects from a pod, with the certificate of an account.
+    /// Connects from a pod, with the client certificate of a service account.
     #[track_caller]
     pub(crate) fn call(&self, pod: &str, account: &str, to: SocketAddr) -> Caller {
         Caller::connect(&self.netns(pod), to, Some((&self.pki, account))).expect("a connection")
@@ -90,7 +90,7 @@ impl ServiceMesh {
         self.lab.netns(&pod.replace('/', "_"))
     }
 
-    /// Waits until a node reports a request that was refused, and returns the row.
+    /// Waits until `tartan denied` on a node lists the request, and returns its row.
     #[track_caller]
     pub(crate) fn refused(&self, node: &str, from: &str, path: &str) -> Value {
         let find = || {
@@ -106,7 +106,7 @@ impl ServiceMesh {
     #[track_caller]
     pub(crate) fn wait_for_condition(&self, node: &str, code: &str) {
         wait_until(&format!("{node} reports {code}"), PATIENCE, || {
-            // The node may be unhealthy for it.
+            // The condition may make the node unhealthy, so ignore the exit code.
             let status = self.lab.status(node);
             let conditions = status["conditions"].as_array().expect("a list");
             conditions.iter().any(|condition| condition["code"] == code)
@@ -114,12 +114,12 @@ impl ServiceMesh {
     }
 }
 
-/// Whether the kernel lets a connection through.
+/// Returns true if a TCP connection succeeds, which means that the kernel's policy allows it.
 pub(crate) fn is_connected(client: &Path, server: SocketAddr) -> bool {
     connect(client, server).is_ok()
 }
 
-/// Whether a server that speaks first gets a byte through to a client.
+/// Returns true if the client can connect and receives data without sending any.
 pub(crate) fn is_greeted(client: &Path, server: SocketAddr) -> bool {
     let Ok(mut stream) = connect(client, server) else { return false };
     stream.set_read_timeout(Some(SILENCE)).unwrap();

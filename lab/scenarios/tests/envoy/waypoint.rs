@@ -1,4 +1,5 @@
-//! Ambient mode: a waypoint asks about requests for the pods behind it, and the kernel has nobody go past it.
+//! Tests of Istio's ambient mode: a waypoint proxy authorizes requests for its pods, and the kernel prevents clients from
+//! bypassing it.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -7,13 +8,13 @@ use tartan_scenarios::policies;
 
 use crate::service_mesh::{CLIENT, GREETING, ServiceMesh, is_connected};
 
-/// Labels that Istio gives the pods of a waypoint.
+/// Labels that Istio sets on waypoint pods.
 const WAYPOINT: &[(&str, &str)] = &[
     ("gateway.networking.k8s.io/gateway-name", "waypoint"),
     ("gateway.istio.io/managed", "istio.io-mesh-controller"),
 ];
 const BEHIND: &[(&str, &str)] = &[("app", "orders"), ("istio.io/use-waypoint", "waypoint")];
-/// Where pods take HBONE.
+/// The port on which pods accept HBONE, Istio's tunnel protocol.
 const HBONE: u16 = 15008;
 
 const POLICY: &str = "
@@ -62,9 +63,9 @@ fn a_waypoint_judges_requests_for_the_pods_behind_it() {
     let row = mesh.refused("n2", "jobs/batch", "/orders/7");
     assert_eq!(row["to"]["pod"], "shop/orders", "{row}");
 
-    // Only the waypoint reaches the port that brings everything.
+    // Only the waypoint may reach the HBONE port, because that port tunnels to all other ports.
     let reaches = |pod| is_connected(&mesh.netns(pod), server);
     assert_eq!(["shop/frontend", "jobs/batch", "shop/waypoint"].map(reaches), [false, false, true]);
     let past_it = is_connected(&mesh.netns("shop/frontend"), mesh.at("shop/orders", GREETING));
-    assert!(!past_it, "nobody would ask about requests to a port that the rule names");
+    assert!(!past_it, "a direct connection bypasses the waypoint's authorization");
 }

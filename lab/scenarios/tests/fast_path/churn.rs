@@ -1,4 +1,4 @@
-//! A change to a pod invalidates that pod's cached flows, and no others.
+//! Tests that a change to a pod invalidates that pod's cached flows, and no others.
 
 use std::net::{SocketAddr, UdpSocket};
 
@@ -17,7 +17,7 @@ fn other_pods_come_and_go_without_invalidating_a_flow() {
     const ROUNDS: u64 = 12;
     for options in [CANAL, CALICO, BRIDGED_CANAL, "--preset weave --set encryption=off --set policy=true"] {
         let bed = Testbed::new(options);
-        // Each guest brings an identity of its own, whose peer set has an entry for every pod.
+        // Each temporary pod adds a new policy identity, whose peer set has an entry for every pod.
         apply(
             &bed.lab,
             &only_from("guest", &["guest"]).replace("ingress: [", "ingress: [{from: [{podSelector: {}}]}, "),
@@ -33,11 +33,12 @@ fn other_pods_come_and_go_without_invalidating_a_flow() {
             } else {
                 guest.del();
             }
-            // An agent handles its notifications before it answers.
+            // Querying the agents synchronizes with them, because an agent handles pending notifications before it answers.
             hits();
             pairs.iter().for_each(|pair| pair.exchange(1, 100));
         }
-        // Leases end meanwhile, more often on a busy machine. If each change invalidated the flows, no packet would hit.
+        // Some packets miss because cache leases expire, more often on a busy machine. If each change invalidated the flows, no
+        // packet would hit.
         for (before, after) in before.into_iter().zip(hits()) {
             println!("{options}: {} of {} packets were cached", after - before, 4 * ROUNDS);
             assert!(after - before > ROUNDS, "{options}");
@@ -45,7 +46,7 @@ fn other_pods_come_and_go_without_invalidating_a_flow() {
     }
 }
 
-/// Gives a pod the label `role`.
+/// Sets a pod's label `role`.
 fn set_role(bed: &Testbed, pod: &Host, role: &str) {
     let metadata = json!({"name": pod.name, "namespace": "default", "labels": {"role": role}});
     apply(&bed.lab, &json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata}).to_string());
@@ -62,7 +63,7 @@ fn with_role(role: &str) -> Value {
     json!({"matchLabels": {"role": role}})
 }
 
-/// Only the client's node denies, and the client's packets do not carry the address that the change concerns.
+/// Only the client's node denies the flow. The client's packets carry the Service's address, not that of the relabeled pod.
 #[test]
 fn a_new_label_cuts_cached_flows_through_a_service() {
     let bed = Testbed::new(CANAL);
@@ -83,7 +84,7 @@ fn a_new_label_cuts_cached_flows_through_a_service() {
     }
 }
 
-/// Neither address of the flow belongs to the pod whose policies change.
+/// The flow is routed through the pod whose policies change, so neither of its addresses belongs to that pod.
 #[test]
 fn a_new_label_cuts_cached_flows_that_use_the_pod_as_their_next_hop() {
     let bed = Testbed::new(BRIDGED_CANAL);

@@ -1,4 +1,4 @@
-//! Conntrack stays right for connections of which it sees only a few packets.
+//! Tests that conntrack entries stay correct although the fast path hides most packets from conntrack.
 
 use std::io::{ErrorKind, Read};
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ use crate::testbed::{CANAL, TARGET_PORT, Testbed, service};
 /// A little longer than the lease of a cache entry.
 const LEASE: Duration = Duration::from_millis(1050);
 
-/// Returns the words of the conntrack entry with this port.
+/// Returns the fields of the conntrack entry with this port, from /proc/net/nf_conntrack.
 fn entry(node: &Host, port: u16) -> Vec<String> {
     let table = node.run("cat /proc/net/nf_conntrack");
     let line = table.lines().find(|line| line.contains(&format!("port={port} "))).expect("a conntrack entry");
@@ -29,7 +29,8 @@ fn timeout_seconds(node: &Host, port: u16) -> u32 {
     entry(node, port)[4].parse().unwrap()
 }
 
-/// Unless the entry is relaxed, the first packet after the lease is outside conntrack's window, and is dropped.
+/// The agent must relax conntrack's TCP window check for a cached connection. Otherwise, the first packet after the cache lease
+/// expires is outside the window and is dropped.
 #[test]
 fn a_long_stream_continues_through_the_kernel() {
     let bed = Testbed::new(CANAL);
@@ -49,12 +50,13 @@ fn idle_connections_are_kept_and_closed_ones_are_not() {
     let port = pair.server_address().port();
     bed.assert_cached(&pair, &bed.nodes());
     sleep(LEASE);
-    // Conntrack sees this data, but the cache takes the acknowledgements of the rest.
+    // Conntrack sees the first data after the lease, but later acknowledgments go through the cache. The entry must keep its
+    // long timeout.
     stream(&pair.client, &pair.server, 1);
     for node in bed.nodes() {
         assert!(timeout_seconds(node, port) > 400_000, "{:?}", entry(node, port));
     }
-    // The cache follows the node's own timeout, which kube-proxy changes.
+    // The cache uses the node's own timeout setting, which kube-proxy changes.
     bed.n1.run("echo 86400 >/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_established");
     bed.status(&bed.n1);
     pair.warm_up();
@@ -67,7 +69,7 @@ fn idle_connections_are_kept_and_closed_ones_are_not() {
     }
 }
 
-/// After 2 GiB, the reset's sequence number seems to precede those that conntrack has seen.
+/// After more than 2 GiB, the reset's sequence number appears to be older than the last one that conntrack saw.
 #[test]
 fn a_reset_arrives_after_a_long_stream() {
     let bed = Testbed::new(CANAL);
@@ -172,7 +174,7 @@ fn resets_are_told_apart_without_an_agent_and_after_its_restart() {
     bed.nodes().iter().for_each(|node| bed.lab.start_healthy(&node.name));
     bed.wait_for_pod_links();
     assert_only_a_real_reset_closes(&bed, after);
-    // The node's own connections are never relaxed.
+    // The node's own connections never have their window check relaxed.
     let own = Pair::open(&bed.n1, &bed.c, Family::Ipv4, Type::STREAM);
     own.warm_up();
     assert_only_a_real_reset_closes(&bed, own);

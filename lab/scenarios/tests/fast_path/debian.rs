@@ -1,4 +1,5 @@
-//! The fast path on the kernels that Debian ships. Linux 6.1 has no BPF guards, and both lack some flags for decapsulation.
+//! Tests of the fast path on Debian's kernels. Linux 6.1 does not support the BPF guards, and both kernels lack some flags for
+//! decapsulation.
 
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ fn inside() {
     reports::assert_a_full_table_is_reported(&bed);
     drop(bed);
     let bed = Testbed::new(safety::ENCRYPTED);
-    // With IPsec, flows are cached up to the VXLAN device.
+    // With IPsec, the fast path forwards only as far as the VXLAN device.
     bed.assert_cached(&Pair::open(&bed.a, &bed.c, Family::Ipv4, Type::DGRAM), &bed.nodes());
     safety::assert_nothing_unencrypted_passes(&bed);
 }

@@ -1,4 +1,4 @@
-//! One of the two labs, and the changes to it.
+//! One of the two labs of the differential test, and the changes that a script can make to it.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -13,9 +13,10 @@ use crate::host::Host;
 use crate::pair::TIMEOUT;
 use crate::testbed::service;
 
-/// The server's port of the first slot.
+/// The server port of the first connection slot. Each later slot uses the next port.
 pub(super) const FIRST_PORT: u16 = 7000;
-/// Conntrack's timeouts in seconds. No entry expires during a script, and the kinds of timeouts are far apart.
+/// Conntrack timeouts in seconds. They are long enough that no entry expires during a script, and far enough apart to tell
+/// which one applies.
 pub(super) const UNACKNOWLEDGED_TIMEOUT: u32 = 1000;
 pub(super) const CLOSE_WAIT_TIMEOUT: u32 = 3600;
 const TIMEOUTS: [(&str, u32); 9] = [
@@ -86,7 +87,8 @@ impl Cluster {
         cluster
     }
 
-    /// Also completes neighbor discovery, which queues only a few packets.
+    /// Waits until the client and the pod reach each other. This also completes neighbor discovery, during which the kernel
+    /// queues only a few packets.
     fn wait_until_reached(&self, pod: &Pod) {
         for node in ["n1", "n2"] {
             wait_until("both nodes know the pod", TIMEOUT, || {
@@ -113,7 +115,7 @@ impl Cluster {
         (client, SocketAddr::new(address, FIRST_PORT + number as u16))
     }
 
-    /// Returns a name for an address that is the same in both labs.
+    /// Returns a name for an address. Unlike the address, the name is the same in both labs.
     pub(super) fn name_of(&self, address: IpAddr) -> String {
         let pods = self.backends.iter().chain([&self.client]).map(|pod| &pod.host);
         match pods.chain([&self.outside]).find(|host| host.addresses.contains(&address)) {
@@ -128,7 +130,7 @@ impl Cluster {
         if self.has_own_service { self.apply_service(backend) } else { self.write_rules(backend) }
     }
 
-    /// Lets Tartan's Service select the pod that is a backend now, or that replaces it.
+    /// Applies a Tartan Service that selects the pod with this backend number, or any pod that later replaces it.
     fn apply_service(&self, backend: usize) {
         let port = |(port, protocol): (u16, &str)| json!({"name": format!("{}{port}", protocol.to_lowercase()), "protocol": protocol, "port": port, "nodePort": port});
         let ports =
@@ -147,13 +149,14 @@ impl Cluster {
         self.apply_and_sweep(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata}));
     }
 
-    /// Both labs must have deleted the conntrack entries of former endpoints before traffic continues.
+    /// Applies an object, and waits for the agents to delete the conntrack entries of former endpoints. Both labs must have
+    /// done so before traffic continues.
     fn apply_and_sweep(&self, object: &Value) {
         apply(&self.lab, &object.to_string());
         std::thread::sleep(Duration::from_millis(600));
     }
 
-    /// Replaces the rules of the Service, which are like kube-proxy's.
+    /// Replaces the nftables rules that implement the Service in the way that kube-proxy does.
     fn write_rules(&self, backend: usize) {
         let [ipv4, ipv6] = Family::ALL.map(|family| self.backends[backend].host.address(family));
         let [service_ipv4, service_ipv6] = Family::ALL.map(|family| service(family).ip());
@@ -175,7 +178,8 @@ impl Cluster {
         let old = &self.backends[backend];
         old.container.del();
         let new = Pod::add(&self.lab, node_of(backend), self.pods_added, &old.host.addresses);
-        // The other node deletes its entries when it hears of the new pod. The comparison reports any that remain.
+        // Wait until the other node learns of the new pod and deletes its conntrack entries. The comparison reports any that
+        // remain.
         holds_within(Duration::from_secs(5), || {
             let entries = self.nodes.iter().flat_map(Host::conntrack_entries);
             entries.flat_map(|entry| entry.addresses).all(|address| !new.host.addresses.contains(&address))

@@ -12,14 +12,17 @@ use super::player::Player;
 use super::script::{MTU, Step};
 use crate::host::Entry;
 
-/// The labs do not run at exactly the same time. The timeouts of [`super::cluster`] are much further apart than this.
+/// Allowed difference between two conntrack timeouts in seconds, because the labs do not run at exactly the same time. The
+/// timeouts of [`super::cluster`] are much further apart.
 const MAX_TIMEOUT_DIFFERENCE: u32 = 30;
-/// After a stream on a half-closed connection, conntrack sometimes goes on waiting for an acknowledgement.
+/// Time after which a missing acknowledgment is tolerated. After bulk data on a half-closed connection, conntrack sometimes
+/// keeps waiting for one.
 const MAX_ACKNOWLEDGEMENT_DELAY: Duration = Duration::from_secs(2);
-/// Conntrack treats a UDP flow with replies as a stream once it is this old.
+/// Age in seconds at which conntrack treats a UDP flow with replies as a stream.
 const STREAM_AGE: u32 = 2;
 
-/// Returns the differences in what the applications have received. `players` has the reference first.
+/// Returns the differences in the data that the applications have received. `players[0]` is the reference lab, without the fast
+/// path.
 pub(super) fn applications(players: &mut [Player; 2]) -> Vec<String> {
     players.iter_mut().flat_map(|player| &mut player.connections).for_each(|connection| connection.poll());
     let pairs = players[0].connections.iter().zip(&players[1].connections).enumerate();
@@ -31,7 +34,8 @@ pub(super) fn applications(players: &mut [Player; 2]) -> Vec<String> {
         .collect()
 }
 
-/// Returns a node's entries of the slots, each with a description that is the same in both labs.
+/// Returns a node's conntrack entries for the connection slots, each with its slot and a description that is comparable between
+/// the labs.
 fn entries(player: &Player, node: usize) -> Vec<(usize, String, Entry)> {
     let slot_of = |port: &u16| {
         port.checked_sub(FIRST_PORT).map(usize::from).filter(|it| *it < player.connections.len())
@@ -57,8 +61,10 @@ pub(super) fn has_closed_entry(player: &Player, slot: usize) -> bool {
     (0..2).flat_map(|node| entries(player, node)).any(|it| it.0 == slot && is_closed(&it.2))
 }
 
-/// Returns the differences in both nodes' conntrack tables after a step that began at `start`. `comparable` has the UDP slots whose
-/// timeouts an earlier call for this step could compare, so that a difference does not vanish when the entries grow older.
+/// Returns the differences in both nodes' conntrack tables after a step that began at `start`.
+///
+/// `comparable` records the (node, UDP slot) pairs whose timeouts an earlier call for this step could compare. They stay
+/// comparable, so that a difference does not vanish as the entries age.
 pub(super) fn conntrack(
     players: &[Player; 2],
     step: Step,
@@ -68,10 +74,10 @@ pub(super) fn conntrack(
     let mut have_same_timeout = |node: usize, slot: usize, off: &Entry, on: &Entry| {
         let is_same = off.timeout.abs_diff(on.timeout) <= MAX_TIMEOUT_DIFFERENCE;
         if let Some(state) = off.state.as_deref() {
-            // Accepted: a cached connection keeps its long timeout while conntrack would wait for an acknowledgement.
+            // Accepted difference: a cached connection keeps its long timeout where conntrack would wait for an acknowledgment.
             let waits = match state {
-                // An entry that missed the handshake lacks the window scale. It loses track of a stream, and never sees its end
-                // acknowledged (`tcp_in_window`).
+                // An entry that missed the handshake lacks the window scale. It loses track of bulk data, and never sees the
+                // last segment acknowledged (`tcp_in_window`).
                 "ESTABLISHED" => {
                     players[0].is_denied
                         || off.is_replied
@@ -86,7 +92,8 @@ pub(super) fn conntrack(
             let is_unacknowledged = off.timeout.abs_diff(UNACKNOWLEDGED_TIMEOUT) <= MAX_TIMEOUT_DIFFERENCE;
             return is_same || waits && is_unacknowledged && on.timeout > off.timeout;
         }
-        // Whether a flow became a stream is comparable only if its last packet was on the same side of that age in both labs.
+        // The UDP stream state is comparable only if, at its last packet, the flow was younger than `STREAM_AGE` in both labs
+        // or older in both.
         let ages = [off.age, on.age];
         let is_old = matches!(step, Step::Traffic(used, _) if used == slot)
             && ages.iter().all(|age| *age > STREAM_AGE + start.elapsed().as_secs() as u32)
@@ -118,13 +125,15 @@ pub(super) fn conntrack(
     differences
 }
 
-/// Returns the records of a slot, each as a description and its bytes. Those with the same description are ordered by age.
+/// Returns the flow log records with this port, each as a description and its byte counts. Records with the same description
+/// are ordered by age.
 fn records(flows: &[Value], port: u16) -> Vec<(Value, [Option<u64>; 2])> {
     let describe = |flow: &Value| {
         let [source, destination] =
             ["source", "destination"].map(|end| json!([flow[end]["kind"], flow[end]["pod"]]));
         if flow["verdict"] == "denied" {
-            // With either setting, the log can swap the ends of a packet that was denied just before the policy changed.
+            // With or without the fast path, the log can swap the source and destination of a packet that was denied just
+            // before the policy changed.
             let ends = BTreeSet::from([source.to_string(), destination.to_string()]);
             return (json!([flow["protocol"], ends, "denied", flow["path"]]), [None; 2]);
         }
@@ -141,7 +150,7 @@ fn records(flows: &[Value], port: u16) -> Vec<(Value, [Option<u64>; 2])> {
     let has_port = |flow: &&Value| flow["destination"]["port"] == port || flow["source"]["port"] == port;
     let mut all: Vec<_> = flows.iter().filter(has_port).map(describe).collect();
     all.dedup_by(|one, other| one == other && one.0[2] == "denied");
-    // A datagram and its answer can start entries on two nodes within the resolution of the log's clock.
+    // Sort by description, because a datagram and its reply can create entries on two nodes with the same timestamp.
     all.sort_by_key(|(text, _)| text.to_string());
     all
 }
@@ -163,7 +172,8 @@ pub(super) fn flow_log(players: &[Player; 2]) -> Vec<String> {
     (0..players[0].connections.len()).filter_map(of_slot).collect()
 }
 
-/// TCP's byte counts include headers. The number of segments and acknowledgements depends on timing, also without the fast path.
+/// Returns true if the TCP byte counts are close enough. They include headers, and the number of segments and acknowledgments
+/// depends on timing even without the fast path.
 fn are_close(one: [Option<u64>; 2], other: [Option<u64>; 2]) -> bool {
     let slack = one.iter().flatten().sum::<u64>() / 10 + u64::try_from(2 * MTU).unwrap();
     one.into_iter().zip(other).all(|(one, other)| one.zip(other).is_some_and(|(a, b)| a.abs_diff(b) <= slack))

@@ -1,4 +1,4 @@
-//! The applications at both ends of one slot.
+//! The client and server sockets of one connection slot in the differential test.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read};
@@ -15,12 +15,12 @@ use super::stray;
 use crate::host::Host;
 use crate::pair::{pattern, socket};
 
-/// The client's port is this much higher than the server's.
+/// Offset from the server's port to the client's port.
 const CLIENT_PORT_OFFSET: u16 = 13_000;
 /// How long to wait for a message that should arrive, and for one that may be dropped.
 const TIMEOUT: Duration = Duration::from_secs(3);
 const SHORT_TIMEOUT: Duration = Duration::from_millis(50);
-/// A pause between messages, in which a flow can move to the cache.
+/// Pause between messages, which gives the agent time to cache a flow.
 const PAUSE: Duration = Duration::from_micros(150);
 
 /// What an application has received on all its connections so far.
@@ -36,7 +36,7 @@ pub(super) struct Received {
 struct Open {
     host: Host,
     socket: Socket,
-    /// The receiver of a server's datagrams.
+    /// The destination of a UDP server's datagrams.
     peer: Option<SockAddr>,
     is_at_end: bool,
     is_shut_down: bool,
@@ -51,17 +51,17 @@ pub(super) struct Connection {
     listeners: Vec<(Host, Socket)>,
     client: Option<Open>,
     server: Option<Open>,
-    /// The sum of the received bytes once the latest messages have arrived.
+    /// The total number of received bytes that is expected once the latest messages have arrived.
     expected: usize,
     /// True if the latest traffic has timed out.
     pub(super) has_stalled: bool,
     /// For each node, true if its conntrack entry was deleted since the connection opened.
     pub(super) is_picked_up: [bool; 2],
-    /// True if the connection has carried more than one segment at a time since an entry was deleted.
+    /// True if the connection has sent more than one segment at a time since a conntrack entry was deleted.
     pub(super) has_streamed: bool,
-    /// True after a stall that the other lab did not have, so that their byte counts differ.
+    /// True if the connection stalled in this lab but not in the other, so that their byte counts differ.
     pub(super) has_retransmitted: bool,
-    /// By the name of the receiving host.
+    /// The received data, by the name of the receiving host.
     pub(super) received: BTreeMap<String, Received>,
 }
 
@@ -148,7 +148,7 @@ impl Connection {
         self.server.take_if(|server| server.host.name == name);
     }
 
-    /// Accepts and reads all that has arrived.
+    /// Accepts pending connections, and reads all data that has arrived.
     pub(super) fn poll(&mut self) {
         let is_tcp = self.slot.is_tcp;
         for (host, listener) in &self.listeners {
@@ -225,7 +225,7 @@ impl Connection {
     fn open(&mut self) {
         (self.is_picked_up, self.has_streamed) = ([false; 2], false);
         let socket = bound(&self.client_host, self.slot, self.target.port() + CLIENT_PORT_OFFSET);
-        // TCP reports that it is still connecting.
+        // Ignore the result: a nonblocking TCP connect returns EINPROGRESS.
         socket.connect(&self.target.into()).ok();
         self.client = Some(Open::new(&self.client_host, socket, None));
         if self.slot.is_tcp {
@@ -233,14 +233,14 @@ impl Connection {
         }
     }
 
-    /// Closes an end, with a reset if its connection is still open.
+    /// Closes one end of the connection, with a reset if the connection is still open.
     fn abort(&mut self, end: End) {
         if let Some(open) = self.end(end).take() {
             open.socket.set_linger(Some(Duration::ZERO)).unwrap();
         }
     }
 
-    /// Waits for the TCP segments that are on their way, acknowledges them, and closes a connection that has ended.
+    /// Waits for the TCP segments in flight, acknowledges them, and closes the connection if it has ended.
     pub(super) fn settle(&mut self) {
         if self.slot.is_tcp {
             self.wait(TIMEOUT, |connection| {
@@ -267,7 +267,7 @@ impl Connection {
         self.has_retransmitted = true;
     }
 
-    /// `is_denied` is true while the policy may drop the packets.
+    /// Runs one traffic step. `is_denied` is true while the policy may drop the packets.
     pub(super) fn play(&mut self, traffic: Traffic, is_denied: bool) {
         self.has_stalled = false;
         let timeout = if self.slot.is_tcp && !is_denied { TIMEOUT } else { SHORT_TIMEOUT };
@@ -286,8 +286,8 @@ impl Connection {
             }
             Traffic::Send { from, count, size } => {
                 self.has_streamed |= self.is_picked_up.contains(&true) && count * size > MTU;
-                // When two processors handle a stream, conntrack can keep the timeout for unacknowledged data after its last
-                // acknowledgement, also without the fast path. A single byte ends that.
+                // If two CPUs handle a stream, conntrack can keep the timeout for unacknowledged data after the last
+                // acknowledgment, even without the fast path. Sending one more byte corrects the timeout.
                 if self.deliver(from, count, size, timeout) && self.slot.is_tcp && count * size > MTU {
                     sleep(SHORT_TIMEOUT / 5);
                     self.deliver(from, 1, 1, timeout);

@@ -1,4 +1,5 @@
-//! Plays the same traffic and changes on a lab with the fast path and on one without it. The kernel's path is the reference.
+//! A differential test: runs the same traffic and changes on a lab with the fast path and on one without it. The lab without it
+//! is the reference.
 
 mod cluster;
 mod compare;
@@ -19,7 +20,7 @@ use player::Player;
 use script::{Change, End, MTU, Script, Slot, Step, Target, Traffic};
 use stray::Stray;
 
-/// A difference counts if it lasts this long, because packets and events may still be on their way.
+/// How long a difference must last to count, because packets and events may still be in flight.
 const MAX_DELAY: Duration = Duration::from_secs(3);
 const WARM_UP: Step = Step::Traffic(0, Traffic::Exchange { count: 40, size: 100 });
 
@@ -33,7 +34,8 @@ fn lasting(mut find: impl FnMut() -> Vec<String>) -> Vec<String> {
     differences
 }
 
-/// Plays a script on both labs. Returns them, the reference first, or describes the first step after which they differ.
+/// Runs a script on both labs. Returns the labs with the reference first, or a report of the first step after which they
+/// differ.
 fn play(script: &Script) -> Result<[Player; 2], String> {
     let mut players = thread::scope(|scope| {
         let labs = ["off", "auto"].map(|setting| scope.spawn(move || Player::new(script, setting)));
@@ -49,7 +51,8 @@ fn play(script: &Script) -> Result<[Player; 2], String> {
     for (number, step) in script.steps.iter().enumerate() {
         let start = Instant::now();
         thread::scope(|scope| players.iter_mut().for_each(|player| drop(scope.spawn(|| player.play(*step)))));
-        // Accepted: the kernel has dropped segments outside the window of a closed connection's entry, which the fast path passed.
+        // Accepted difference: the kernel drops segments outside the window of a closed connection's conntrack entry, but the
+        // fast path forwards them.
         if let Step::Traffic(slot, _) = *step
             && players[0].connections[slot].has_stalled
             && compare::has_closed_entry(&players[0], slot)
@@ -98,7 +101,7 @@ fn generated_scripts_have_the_same_outcome() {
     assert!(cached > 0);
 }
 
-/// Plays steps on one slot, and returns the bytes that each of these pods has received.
+/// Runs steps on one connection slot, and returns the bytes that each of these pods has received.
 #[track_caller]
 fn bytes_after<const N: usize>(is_tcp: bool, target: Target, steps: &[Step], pods: [&str; N]) -> [usize; N] {
     let (_lock, slots) = (lock(), vec![Slot { is_tcp, family: Family::Ipv4, target }]);
@@ -116,8 +119,8 @@ fn after_a_reset_a_reused_port_reaches_the_new_backend() {
     assert_eq!(bytes_after(true, Target::Service, &steps, ["pod0", "pod1", "pod2"]), [4000; 3]);
 }
 
-/// After the server's reset, a new connection takes over the conntrack entry, which then checks windows again until an agent
-/// relaxes it. The previous connection's cache entries must not forward its segments meanwhile.
+/// After the server's reset, a new connection reuses the conntrack entry, which checks TCP windows again until an agent relaxes
+/// the check. Until then, the previous connection's cache entries must not forward the new connection's segments.
 #[test]
 fn a_reused_port_survives_while_the_agents_are_busy() {
     let (reset, pause) = (Step::Traffic(0, Traffic::Reset(End::Server)), Step::Idle { ms: 1100 });

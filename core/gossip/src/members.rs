@@ -1,6 +1,7 @@
-//! Who lives: SWIM, by which each member asks another one every second, and the news spreads with the questions.
+//! Failure detection with the SWIM protocol. Each member probes another member every second, and membership updates are
+//! piggybacked on the probes.
 //!
-//! Nothing that carries packets depends on it.
+//! Packet forwarding does not depend on this module.
 
 use std::collections::BTreeMap;
 use std::iter;
@@ -19,28 +20,28 @@ use serde::{Deserialize, Serialize};
 use crate::life::Peer;
 use crate::{Moment, NUMBERS, Now};
 
-/// How long an address by which a member was heard is the right one, whatever it has told of itself.
+/// How long the source address of a member's last message takes precedence over the addresses that the member has published.
 pub(crate) const FRESH: Moment = Moment::from_secs(10);
-/// How long it is remembered, and of how many nodes.
+/// How long the source address of a member's last message is remembered, and the maximum number of remembered addresses.
 const KNOWN: Moment = Moment::from_secs(3600);
 const MAX_HEARD: usize = 2 * NUMBERS as usize;
 
-/// Whether a node lives.
+/// The liveness of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberState {
-    /// It answers.
+    /// The node answers probes.
     Alive,
-    /// It did not answer a moment ago.
+    /// The node failed to answer a recent probe.
     Suspect,
-    /// It answers nobody.
+    /// The node answers no member.
     Dead,
-    /// It is on record, but not at enough members yet.
+    /// The node is registered, but not yet with enough members.
     Joining,
-    /// It was forgotten.
+    /// The node was removed from the mesh.
     Forgotten,
 }
 
-/// A node as the failure detector knows it. One that was taken for dead comes back with another `revival`.
+/// A node's identity in the failure detector. A node that was declared dead rejoins with a higher `revival`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct SwimId {
     peer: Peer,
@@ -64,23 +65,23 @@ impl Identity for SwimId {
     }
 }
 
-/// The members that live, and where they are.
+/// The failure detector's state: which members are alive, and from which addresses they send.
 pub(crate) struct Members {
     swim: Foca<SwimId, PostcardCodec, ChaCha20Rng, NoCustomBroadcast>,
     runtime: AccumulatingRuntime<SwimId>,
     timers: BTreeMap<(Moment, u64), Timer<SwimId>>,
-    /// How many timers there ever were.
+    /// Number of timers created so far. It makes the keys of `timers` unique.
     count: u64,
-    /// When each member was last found to live or to be dead, by this node's clock.
+    /// When each member last changed between alive and dead, in milliseconds since 1970 by this node's clock.
     since: BTreeMap<Peer, u64>,
-    /// Where the last message of each member came from, and when.
+    /// The source address and arrival time of each member's last message.
     heard: BTreeMap<Peer, (SocketAddr, Moment)>,
     messages: Vec<(Peer, Vec<u8>)>,
     arrivals: Vec<Peer>,
 }
 
 impl Members {
-    /// The members as a node knows them that has heard of nobody yet.
+    /// Creates a failure detector that knows no other members yet.
     pub(crate) fn new(me: Peer, run_ms: u64, revival: u32, seed: [u8; 32]) -> Members {
         let id = SwimId { peer: me, run_ms, revival };
         Members {
@@ -95,12 +96,12 @@ impl Members {
         }
     }
 
-    /// How often others took this node for dead.
+    /// Returns how often other members have declared this node dead.
     pub(crate) fn revivals(&self) -> u32 {
         self.swim.identity().revival
     }
 
-    /// This node has begun another run.
+    /// Updates this node's SWIM identity if the node has started a new run (incarnation).
     pub(crate) fn set_run(&mut self, run_ms: u64, now: Now) {
         let id = *self.swim.identity();
         if id.run_ms != run_ms {
@@ -109,23 +110,23 @@ impl Members {
         }
     }
 
-    /// Takes in a message of the failure detector; returns false if it makes no sense.
+    /// Handles a SWIM message. Returns false if the message is invalid.
     pub(crate) fn hear(&mut self, bytes: &[u8], now: Now) -> bool {
         let is_sound = self.swim.handle_data(bytes, &mut self.runtime).is_ok();
         self.settle(now);
         is_sound
     }
 
-    /// Does what is due.
+    /// Fires the SWIM timers that are due.
     pub(crate) fn advance(&mut self, now: Now) {
         while let Some(timer) = self.timers.first_entry().filter(|timer| timer.key().0 <= now.moment) {
-            // An error says that the timer came late, and the next one makes up for it.
+            // An error only means that the timer fired late. The next timer compensates for it.
             let _ = self.swim.handle_timer(timer.remove(), &mut self.runtime);
             self.settle(now);
         }
     }
 
-    /// Takes out what the failure detector wants.
+    /// Collects the failure detector's pending messages, timers and notifications.
     fn settle(&mut self, now: Now) {
         while let Some((to, bytes)) = self.runtime.to_send() {
             self.messages.push((to.peer, bytes.to_vec()));
@@ -152,17 +153,17 @@ impl Members {
         self.timers.first_key_value().map(|((due, _), _)| *due)
     }
 
-    /// Messages for others.
+    /// Takes the SWIM messages that are waiting to be sent.
     pub(crate) fn take_messages(&mut self) -> Vec<(Peer, Vec<u8>)> {
         mem::take(&mut self.messages)
     }
 
-    /// Members that have come back, or are new.
+    /// Takes the members that have joined or come back since the last call.
     pub(crate) fn take_arrivals(&mut self) -> Vec<Peer> {
         mem::take(&mut self.arrivals)
     }
 
-    /// Everything that this node knows, for one that knows nothing.
+    /// Returns the serialized member list, including this node, to send to a node that knows no members yet.
     pub(crate) fn list(&self) -> Vec<u8> {
         let own = Member::alive(*self.swim.identity());
         let members: Vec<&Member<SwimId>> =
@@ -170,18 +171,18 @@ impl Members {
         postcard::to_stdvec(&members).unwrap_or_default()
     }
 
-    /// Takes in such a list; returns false if it makes no sense.
+    /// Merges a member list that another node built with [`Members::list`]. Returns false if the list is invalid.
     pub(crate) fn add(&mut self, list: &[u8], now: Now) -> bool {
         let Ok(members) = postcard::from_bytes::<Vec<Member<SwimId>>>(list) else { return false };
-        // Others know of it.
+        // The other members already know these entries, so do not broadcast them.
         let is_sound = self.swim.apply_many(members.into_iter(), false, &mut self.runtime).is_ok();
-        // Some of them hear of this node at once.
+        // Announce this node to a few of the new members immediately.
         let _ = self.swim.gossip(&mut self.runtime);
         self.settle(now);
         is_sound
     }
 
-    /// The members that live, without this one.
+    /// Returns the live members, excluding this node.
     pub(crate) fn living(&self) -> impl Iterator<Item = Peer> {
         self.swim.iter_members().map(|member| member.id().peer)
     }
@@ -190,12 +191,12 @@ impl Members {
         self.swim.num_members() == 0
     }
 
-    /// Whether a member answers somebody.
+    /// Returns true if the failure detector considers the member alive, which means that at least one node reaches it.
     pub(crate) fn answers(&self, peer: Peer) -> bool {
         self.living().any(|living| living == peer)
     }
 
-    /// What is known of each member, and since when.
+    /// Returns each member's state, and the time at which the member last came up or went down.
     pub(crate) fn states(&self) -> BTreeMap<Peer, (MemberState, u64)> {
         let state = |member: &Member<SwimId>| {
             let peer = member.id().peer;
@@ -209,7 +210,7 @@ impl Members {
         self.swim.iter_membership_state().map(state).collect()
     }
 
-    /// Forgets the dead that are members no more.
+    /// Drops the state of dead nodes that are no longer members, and expires old source addresses.
     pub(crate) fn clean(&mut self, is_member: impl Fn(&Peer) -> bool, now: Now) {
         let dead = self.swim.iter_membership_state().filter(|member| member.state() == State::Down);
         let dead = dead.map(|member| *member.id());
@@ -222,7 +223,8 @@ impl Members {
         self.heard.retain(|_, (_, time)| now.moment < *time + KNOWN);
     }
 
-    /// Notes where a message came from. A connection does not show the port that NAT has chosen for the sender's datagrams.
+    /// Records the source address of a member's message. A TCP connection does not reveal the port that NAT chose for the
+    /// sender's datagrams, so it does not overwrite a known port.
     pub(crate) fn note_address(&mut self, peer: Peer, address: SocketAddr, is_datagram: bool, now: Moment) {
         let is_translated =
             |(known, _): &(SocketAddr, Moment)| known.ip() == address.ip() && *known != address;
@@ -234,14 +236,14 @@ impl Members {
         }
     }
 
-    /// Where a member was heard last, and whether that was a moment ago.
+    /// Returns the source address of a member's last message, and whether that message arrived within [`FRESH`].
     pub(crate) fn address(&self, peer: Peer, now: Moment) -> Option<(SocketAddr, bool)> {
         self.heard.get(&peer).map(|(address, time)| (*address, now < *time + FRESH))
     }
 }
 
-/// A member that does not answer for 1 s is suspected, and dead 3 s later. The dead are called now and then, so that a mesh that
-/// was divided becomes one again.
+/// Returns the SWIM settings. A member becomes suspect after 1 s without an answer, and dead 3 s later. Dead members are
+/// contacted periodically, so that the mesh heals after a partition.
 fn config() -> Config {
     let number = |number: usize| NonZeroUsize::MIN.saturating_add(number - 1);
     Config {
@@ -250,7 +252,7 @@ fn config() -> Config {
         num_indirect_probes: number(3),
         suspect_to_down_after: Moment::from_secs(3),
         remove_down_after: None,
-        // With what goes around it, a message fits a datagram.
+        // Leaves room for the envelope and the encryption overhead in one datagram.
         max_packet_size: number(1100),
         notify_down_members: true,
         periodic_announce_to_down_members: Some(PeriodicParams {

@@ -1,4 +1,4 @@
-//! One node of the mesh: joins its parts, and hands out what they want.
+//! [`Mesh`], the state machine of one node. It dispatches inputs to the mesh's components and collects their outputs.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -22,14 +22,15 @@ use crate::saved::{Entries, Heard, Saved, Shared, encode};
 use crate::wire::{Changes, Message, Parts};
 use crate::{Charter, Drops, Input, Moment, Now, Output, Own, SavedError, Start};
 
-/// Who hears of nobody calls others that often, and people's contacts are called that often until they are known.
+/// Intervals at which an isolated node contacts known members, and at which a node retries configured contacts that match no
+/// known member.
 const CALL: Moment = Moment::from_secs(1);
 const INTRODUCTION: Moment = Moment::from_secs(10);
-/// How often old things are forgotten, in milliseconds.
+/// Interval at which expired state is removed, in milliseconds.
 const CLEANING_MS: u64 = 600_000;
-/// How many are asked who lives.
+/// Number of members that an isolated node asks for the member list at a time.
 const ASKED: usize = 2;
-/// The most contacts.
+/// Maximum number of contacts (addresses through which this node joins the mesh).
 const MAX_CONTACTS: usize = 32;
 
 /// One node of a mesh. Call [`Mesh::take_outputs`] after each other call.
@@ -46,29 +47,30 @@ pub struct Mesh {
     pub(crate) reports: Reports,
     pub(crate) heard: Heard,
     pub(crate) shared: Shared,
-    /// The disk refuses writes, so this node sends nothing about address blocks.
+    /// True while disk writes fail. The node then sends nothing about address blocks.
     pub(crate) is_disk_failing: bool,
     pub(crate) parts: Parts,
     pub(crate) nat: Nat,
     contacts: Vec<SocketAddr>,
-    /// When members, and contacts, are called next.
+    /// When this node next asks known members (`call`) and configured contacts (`introduction`) for the member list.
     call: Option<Moment>,
     introduction: Option<Moment>,
     cleaning: Moment,
-    /// Entries for the disk that do not change often.
+    /// Rarely changing entries that are waiting to be written to disk.
     pub(crate) entries: Entries,
-    /// When what was heard is written.
+    /// When the changes received from other nodes are written to disk.
     pub(crate) save: Option<Moment>,
-    /// A loss of power would undo something that was written.
+    /// True if the latest write was not synced to disk, so a power loss could undo it.
     pub(crate) is_soft: bool,
     pub(crate) outputs: Vec<Output>,
 }
 
 impl Mesh {
-    /// A node that begins, or goes on. The seed has to be random, and another one each time.
+    /// Creates a node that founds a mesh, joins one, or resumes from saved state. The seed must be random and must never be
+    /// reused.
     ///
     /// # Errors
-    /// When what it saved cannot be used.
+    /// Fails if the saved state is damaged, incomplete, or from a later release.
     pub fn new(own: Own, start: Start, seed: [u8; 32], now: Now) -> Result<Mesh, SavedError> {
         let mut env = Env::new(seed, now);
         let (mut records, mut entries) = (Records::default(), Entries::new());
@@ -131,7 +133,7 @@ impl Mesh {
         Ok(mesh)
     }
 
-    /// Takes something in, and does what is due.
+    /// Handles an input, then runs the timers that are due.
     pub fn handle(&mut self, input: Input, now: Now) {
         self.env.now = now;
         if self.ring.has_left() {
@@ -173,7 +175,7 @@ impl Mesh {
         self.finish();
     }
 
-    /// Does what is due.
+    /// Runs the timers that are due.
     pub fn tick(&mut self, now: Now) {
         self.env.now = now;
         if !self.ring.has_left() {
@@ -182,7 +184,7 @@ impl Mesh {
         }
     }
 
-    /// When [`Mesh::tick`] has something to do.
+    /// Returns when [`Mesh::tick`] must be called next.
     pub fn deadline(&self) -> Option<Moment> {
         if self.ring.has_left() {
             return None;
@@ -204,32 +206,33 @@ impl Mesh {
         times.into_iter().flatten().min()
     }
 
-    /// What has to be done, in this order.
+    /// Takes the pending outputs. The caller must execute them in order.
     pub fn take_outputs(&mut self) -> Vec<Output> {
         mem::take(&mut self.outputs)
     }
 
-    /// Which mesh it is.
+    /// Returns the mesh's identity: its id, founder and creation time.
     pub fn charter(&self) -> &Charter {
         &self.charter
     }
 
-    /// Whether this mesh can end when another one is found: it has no other node, and never gave addresses to one.
+    /// Returns true if this mesh may be abandoned to join another one: it has no other node, and has never transferred
+    /// addresses to one.
     pub fn may_give_way(&self) -> bool {
         self.ring.is_alone()
     }
 
-    /// Whether no other node answers this one.
+    /// Returns true if no other node answers this node.
     pub fn hears_nobody(&self) -> bool {
         self.members.is_alone()
     }
 
-    /// The records whose keys begin with a prefix, by key.
+    /// Returns the records whose keys start with `prefix`, sorted by key.
     pub fn records(&self, prefix: &str) -> impl Iterator<Item = (&str, &[u8])> {
         self.records.below(prefix)
     }
 
-    /// The value of a record.
+    /// Returns the value of a record.
     pub fn record(&self, key: &str) -> Option<&[u8]> {
         self.records.get(key)
     }
@@ -240,12 +243,12 @@ impl Mesh {
         self.is_disk_failing = is_failing;
     }
 
-    /// The node that has a number, as far as this one knows.
+    /// Returns the node that owns a block number, as far as this node knows.
     pub fn holder(&self, number: u16) -> Option<NodeId> {
         self.ring.holder(number)
     }
 
-    /// What was dropped.
+    /// Returns the counters of dropped messages.
     pub fn drops(&self) -> Drops {
         self.env.drops
     }
@@ -258,7 +261,7 @@ impl Mesh {
         self.env.write(Writes::Now);
     }
 
-    /// Does what is due.
+    /// Runs the pending work and due timers of every component.
     fn advance(&mut self) {
         let now = self.env.now;
         self.ring.advance(&self.contacts, &mut self.env);
@@ -281,7 +284,8 @@ impl Mesh {
         self.advance_reports();
         self.spread();
         let departed = self.ring.table.take_departed(now.moment);
-        // This node may have been forgotten, and not be a member again yet. Its own entries are true all the same.
+        // This node itself may have been removed from the mesh and not have rejoined yet. Its own entries are still valid, so
+        // keep them.
         for node in departed.into_iter().filter(|node| *node != self.own.node) {
             self.records.remove_entries(&node, &mut self.env);
         }
@@ -290,14 +294,15 @@ impl Mesh {
         }
     }
 
-    /// What said that this node has numbers which it has lost is true no more.
+    /// Deletes this node's `block/` records if the node has lost its block numbers.
     fn settle_losses(&mut self) {
         if self.ring.take_loss() {
             self.records.withdraw_blocks(self.own.node, &mut self.env);
         }
     }
 
-    /// Asks others who lives, as long as this node hears of nobody, and calls contacts that are nobody's address yet.
+    /// Requests the member list from known nodes while this node is isolated, and from contacts whose address matches no known
+    /// node.
     fn call_others(&mut self) {
         let now = self.env.now.moment;
         let others = self.ring.table.lives().keys().copied().filter(|peer| *peer != self.me);
@@ -320,12 +325,12 @@ impl Mesh {
         }
     }
 
-    /// Tells others what is new.
+    /// Gossips the pending changes to a few random members.
     fn spread(&mut self) {
         let Some(news) = self.env.rumors.take_due(self.env.now.moment) else { return };
         let is_other = |peer: &Peer| *peer != self.me && Some(*peer) != news.source;
         let listeners = if self.members.is_alone() {
-            // It may just not have heard of them yet.
+            // The failure detector may not have discovered the other members yet, so choose among all registered nodes.
             let known = self.ring.table.lives().keys().copied();
             self.env.random.choose(LISTENERS, known.filter(is_other))
         } else {
@@ -345,7 +350,7 @@ impl Mesh {
         self.cleaning = next_cleaning(now);
         let lives = self.ring.table.lives();
         let are_all_alive = lives.keys().all(|peer| *peer == self.me || self.members.answers(*peer));
-        // A member that came back a moment ago may not have compared yet.
+        // A member that has just come back may not have synchronized its state yet.
         if are_all_alive && self.comparisons.is_steady(now.moment) {
             self.shared = Shared::as_of(now.wall_ms);
             self.entries.push(("shared".into(), Some(encode(&self.shared))));
@@ -360,8 +365,8 @@ impl Mesh {
     }
 }
 
-/// When old things are forgotten next. By the clock that is at one time everywhere: nodes of which only some have forgotten
-/// something would compare what they know again and again.
+/// Returns the time of the next cleanup. It is aligned to the wall clock so that all nodes clean up together. Otherwise their
+/// states would differ for a while, which would trigger repeated comparisons.
 fn next_cleaning(now: Now) -> Moment {
     now.moment + Moment::from_millis(CLEANING_MS - now.wall_ms % CLEANING_MS)
 }

@@ -1,7 +1,8 @@
 //! Recognizes members behind NAT, and chooses the members through which they are reached.
 //!
-//! A member is *hidden* if its router forwards no port to it. It sends regularly to the *anchors*, which are the first two members
-//! that are not hidden. Every member computes the same anchors, and sends through one of them to a hidden member.
+//! A member is *hidden* if its NAT router forwards no port to it. A hidden member sends keepalives to the *anchors*, which are
+//! the first two members that are not hidden. Every member computes the same anchors, and reaches a hidden member through one
+//! of them.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -13,9 +14,9 @@ use crate::life::{Life, Peer};
 use crate::members::FRESH;
 
 const ANCHORS: usize = 2;
-/// The interval at which a hidden member sends to its anchors.
+/// Interval at which a member behind NAT sends keepalives to the anchors (the members that forward messages to it).
 const KEEPALIVE: Moment = Moment::from_secs(2);
-/// The interval at which a dual-stack member sends to its anchors in both families.
+/// Interval at which a dual-stack member sends to the anchors over both IPv4 and IPv6, to detect NAT in either family.
 const SURVEY: Moment = Moment::from_secs(30);
 /// The initial and the maximum interval between reports of a member's observed address.
 const FIRST_REPORT: Moment = Moment::from_secs(1);
@@ -33,7 +34,8 @@ pub fn published_addresses(node: &Node, port: u16) -> Vec<SocketAddr> {
     open.chain(hidden().map(|address| SocketAddr::new(address, 0))).collect()
 }
 
-/// Returns the anchors among the living members. Members with an internet address come first.
+/// Selects the anchors: the live members that forward messages to members behind NAT. Members with a public address are
+/// preferred.
 pub(crate) fn anchors<'a>(living: impl Iterator<Item = &'a Life>) -> Vec<Peer> {
     let is_private = |address: &SocketAddr| match address.ip() {
         IpAddr::V4(address) => address.is_private(),
@@ -65,8 +67,8 @@ struct Observation {
 }
 
 impl Nat {
-    /// Records the source of a member's datagram. If the member should be told about it now, returns `Some` with the address at
-    /// which it was seen before.
+    /// Records the source address of a member's datagram. Returns `Some` if the address should be reported to the member now.
+    /// The inner value is the member's previous source address, if it has changed.
     pub(crate) fn observe(&mut self, life: &Life, address: IpAddr, now: Moment) -> Option<Option<IpAddr>> {
         let is_known = life.has_address(address);
         let (family, is_own) = (Family::of(address), life.own_address(&address) == Some(address));
@@ -97,12 +99,12 @@ impl Nat {
         self.last_hops.insert(sender, (hop, now));
     }
 
-    /// Returns the member through which a message of this sender arrived a moment ago.
+    /// Returns the member that recently forwarded a message from this sender.
     pub(crate) fn last_hop(&self, sender: Peer, now: Moment) -> Option<Peer> {
         self.last_hops.get(&sender).filter(|(_, at)| now < *at + FRESH).map(|(hop, _)| *hop)
     }
 
-    /// Returns true if this node should send to its anchors now.
+    /// Returns true if this node should send a NAT keepalive to the anchors now.
     pub(crate) fn is_keepalive_due(&mut self, is_hidden: bool, now: Moment) -> bool {
         let is_due = is_hidden && self.keepalive_at.is_none_or(|at| at <= now);
         if is_due || !is_hidden {
@@ -111,7 +113,7 @@ impl Nat {
         is_due
     }
 
-    /// Returns true if this node should send to its anchors in both families now.
+    /// Returns true if this node should now send to the anchors over both IPv4 and IPv6, to detect NAT.
     pub(crate) fn is_survey_due(&mut self, now: Moment) -> bool {
         let is_due = self.survey_at <= now;
         if is_due {
@@ -120,7 +122,7 @@ impl Nat {
         is_due
     }
 
-    /// Makes a survey due, because a member has arrived that may be an anchor.
+    /// Schedules the next NAT detection soon, because a new member may have become an anchor.
     pub(crate) fn repeat_survey(&mut self, now: Moment) {
         self.survey_at = self.survey_at.min(now + FIRST_REPORT);
     }

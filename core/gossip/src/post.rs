@@ -1,4 +1,5 @@
-//! Messages: from the network to the parts of the mesh, and back, once what they depend on is written.
+//! Message handling: dispatches received messages to the mesh's components, and sends outgoing messages after the state that
+//! they depend on is saved.
 
 use std::mem;
 use std::net::SocketAddr;
@@ -11,14 +12,14 @@ use crate::saved::encode;
 use crate::wire::{Changes, Envelope, Message};
 use crate::{MAX_DATAGRAM, Moment, Output, Sighting, nat};
 
-/// What is heard is written together with more of it.
+/// Delay before received changes are written to disk, so that several changes share one write.
 const GATHERING: Moment = Moment::from_millis(200);
-/// Through how many other members a message goes if it does not arrive directly, and by how many ways.
+/// Maximum number of extra hops for a forwarded message, and the number of members that it is forwarded through in parallel.
 const HOPS: u8 = 3;
 const WAYS: usize = 2;
 
 impl Mesh {
-    /// Takes in a message that was opened.
+    /// Handles a decrypted message.
     pub(crate) fn hear(&mut self, from: SocketAddr, bytes: &[u8]) {
         let Some(envelope) = Envelope::read(bytes) else {
             self.env.drops.malformed += 1;
@@ -36,7 +37,8 @@ impl Mesh {
         }
     }
 
-    /// Tells a member that is or may be behind NAT where its datagrams come from. A copy by TCP tests whether its ports are forwarded.
+    /// Reports to a member that may be behind NAT which source address its datagrams have. A second copy, sent over TCP, tests
+    /// whether the member's ports are forwarded.
     fn report_source(&mut self, to: Peer, source: SocketAddr, port: u16) {
         let (address, now) = (source.ip(), self.env.now.moment);
         let life = self.ring.table.life(&to);
@@ -48,11 +50,11 @@ impl Mesh {
         }
     }
 
-    /// Takes in a message from a node at an address, or through others.
+    /// Dispatches a message. `address` is the sender's address, or `None` if other members forwarded the message.
     fn read(&mut self, envelope: Envelope, address: Option<SocketAddr>) {
         let Envelope { from, port, latest_ms, message } = envelope;
         if from == self.me {
-            // A contact may be this node itself.
+            // One of the configured contacts may be this node itself.
             if let (Message::Ring(RingMessage::Register { life, .. }), Some(address)) = (message, address)
                 && let Some(refusal) = self.ring.refuse_namesake(&life)
             {
@@ -119,7 +121,7 @@ impl Mesh {
                     .into_iter()
                     .for_each(|seen| self.env.report(Output::Seen(seen)));
             }
-            // The router forwards the port to another node.
+            // The message is meant for another node: the NAT router forwards the port to this node instead.
             Message::Seen { .. } => {}
             Message::Fetch(token) => {
                 let at = address.map(|address| SocketAddr::new(address.ip(), port));
@@ -141,12 +143,12 @@ impl Mesh {
         }
     }
 
-    /// The hash of everything that is gossiped.
+    /// Returns the hash of all gossiped state.
     fn state(&self) -> u64 {
         self.records.hashes().total() ^ self.ring.table.hashes().total()
     }
 
-    /// Takes in a message that came for this node through others, or hands it on.
+    /// Handles a forwarded message if it is addressed to this node, and otherwise forwards it further.
     fn forward(&mut self, hop: Sender, to: Peer, hops: u8, message: Vec<u8>) {
         if to == self.me {
             match Envelope::read(&message) {
@@ -168,7 +170,7 @@ impl Mesh {
         self.env.tell(next, Message::Forward { to, hops: hops.saturating_sub(1), message });
     }
 
-    /// Turns what the parts want into outputs: first what has to be written.
+    /// Converts the components' pending actions into outputs. Disk writes come before the messages that depend on them.
     pub(crate) fn finish(&mut self) {
         let (writes, steps) = self.env.take_steps();
         self.write(writes);
@@ -194,8 +196,8 @@ impl Mesh {
         }
     }
 
-    /// The part of a message that may be sent now. A node that promised an address block and then lost that promise with its
-    /// unwritten state could hand the block out twice.
+    /// Returns the part of a message that is safe to send while disk writes fail. A node that promised an address block and
+    /// then lost the unsaved promise could hand the block out twice.
     fn sendable(&self, message: Message) -> Option<Message> {
         match message {
             message if !self.is_disk_failing => Some(message),
@@ -223,7 +225,7 @@ impl Mesh {
         self.records.save(&mut entries);
         let is_durable = writes == Writes::Durable;
         if entries.is_empty() && is_durable && self.is_soft {
-            // Whatever is written for good takes along what was written before.
+            // A durable write also syncs all earlier writes, so write a small entry to force the sync.
             entries.push(("heard".into(), Some(encode(&self.heard))));
         }
         if !entries.is_empty() {
@@ -236,7 +238,8 @@ impl Mesh {
         Envelope { from: self.me, port: self.ring.port(), latest_ms: self.records.latest_ms(), message }
     }
 
-    /// Sends a message to members. If it `is_relayed`, it also goes through others, unless the member answers nobody.
+    /// Sends a message to the given members. If `is_relayed` is true, copies also go through other members, unless the
+    /// recipient is considered dead.
     fn post(&mut self, to: &[Peer], message: Message, is_relayed: bool) {
         let is_forwarded = matches!(message, Message::Forward { .. });
         let packed = self.envelope(message).pack(self.env.random.number());
@@ -261,7 +264,7 @@ impl Mesh {
         }
     }
 
-    /// Returns the members that hidden members keep their routers open for, without this node.
+    /// Returns the anchors, excluding this node. Anchors are the members to which nodes behind NAT send keepalives.
     pub(crate) fn anchors(&self) -> Vec<Peer> {
         let living = self.members.living().chain([self.me]).filter_map(|peer| self.ring.table.life(&peer));
         nat::anchors(living).into_iter().filter(|anchor| *anchor != self.me).collect()
@@ -281,7 +284,7 @@ impl Mesh {
     fn nat_helper(&mut self, peer: Peer, is_long: bool) -> Option<Peer> {
         let (life, now) = (self.ring.table.life(&peer)?, self.env.now.moment);
         let (is_hidden, is_self_hidden) = (life.hidden_behind().is_some(), self.ring.is_hidden());
-        // If both are hidden, neither can open a connection for a long message.
+        // If both nodes are behind NAT without port forwarding, neither can open a TCP connection for a long message.
         let is_open = |(address, is_fresh): (SocketAddr, bool)| {
             is_fresh && !(is_long && is_hidden && is_self_hidden && !life.listens_at(address.ip()))
         };
@@ -298,7 +301,8 @@ impl Mesh {
         self.env.random.choose(1, anchors).pop()
     }
 
-    /// Sends the parts of a message to a member's address. A member behind NAT is asked to collect long parts.
+    /// Sends the parts of a message directly to a member. A member behind NAT is asked to fetch the parts that are too long for
+    /// a datagram.
     fn send_directly(&mut self, peer: Peer, packed: &[Vec<u8>]) {
         let Some(address) = self.address(peer) else { return };
         let life = self.ring.table.life(&peer).filter(|life| !life.addresses.is_empty());
@@ -317,7 +321,8 @@ impl Mesh {
                 let invitation = self.envelope(Message::Fetch(token)).pack(0);
                 self.outputs.extend(invitation.into_iter().map(|bytes| Output::Send(address, bytes)));
             }
-            // A machine with several addresses looks translated, too, and may run a release that collects nothing.
+            // A machine with several addresses also appears to be behind NAT, and may run an older release that does not fetch
+            // messages.
             if !(is_translated && is_hidden) {
                 let listener = SocketAddr::new(address.ip(), port.unwrap_or(address.port()));
                 self.outputs.push(Output::Send(listener, bytes.clone()));
@@ -325,12 +330,12 @@ impl Mesh {
         }
     }
 
-    /// Where a member takes messages: where it was heard a moment ago, or where it says. If it is not heard, now and then any of
-    /// its addresses is tried.
+    /// Chooses the address at which to reach a member: the source of its recent messages, or else a published address. For a
+    /// silent member, one call in four picks a random published address.
     fn address(&mut self, peer: Peer) -> Option<SocketAddr> {
         let heard = self.members.address(peer, self.env.now.moment);
         let life = self.ring.table.life(&peer);
-        // The own address of a hidden member means something only behind its router.
+        // The private address of a member behind NAT is reachable only from behind the same router.
         let is_out_of_reach =
             |life: &&Life| life.hidden_behind().is_some() && !self.ring.shares_router_with(life);
         let told = life.iter().filter(|life| !is_out_of_reach(life)).flat_map(|life| &life.addresses);

@@ -1,7 +1,7 @@
-//! Records: what the nodes of a mesh share, by keys as in other stores. Of two versions the later one is kept, everywhere.
+//! The replicated key-value store of a mesh. If a record has two versions, every node keeps the later one.
 //!
-//! A node writes objects that people want, and entries of its own: itself, its blocks and its pods' interfaces. Entries go when
-//! their node was forgotten.
+//! There are two kinds of records. *Objects* are written by users. *Entries* belong to one node and describe the node, its
+//! address blocks and its pods' interfaces. A node's entries are deleted when the node is removed from the mesh.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -17,101 +17,105 @@ use crate::ring::table::Table;
 use crate::saved::{Entries, encode};
 use crate::{MAX_VALUE, Moment, Output};
 
-/// The prefixes of entries that belong to a node.
+/// Key prefixes of entries, the records that belong to one node.
 const ENTRIES: [&str; 3] = ["node/", BLOCKS, "endpoint/"];
 const BLOCKS: &str = "block/";
-/// The longest key in bytes: databases take 512, with [`SAVED`] before it.
+/// Maximum key length in bytes. The database allows 512 bytes, including the [`SAVED`] prefix.
 const MAX_KEY: usize = 512 - SAVED.len();
-/// The most records that have a value.
+/// Maximum number of records, not counting tombstones.
 const MAX_RECORDS: usize = 100_000;
-/// The most deletions that are remembered. Beyond that the oldest are evicted, entries before objects.
+/// Maximum number of tombstones. Beyond this limit the oldest are evicted, those of node entries before those of user objects.
 const MAX_DELETIONS: usize = 100_000;
-/// How long a deletion is remembered, so that nobody who missed it brings back what is gone. Of an entry its node sees that.
+/// How long tombstones are kept, so that a node that missed a deletion does not restore the record. Node entries need less time
+/// than user objects, because the owning node notices a restored entry.
 const DAY_MS: u64 = 24 * 3600 * 1000;
 const OBJECT_MS: u64 = 7 * DAY_MS;
 const ENTRY_MS: u64 = DAY_MS;
-/// How long people are told which version was overwritten, and of how many.
+/// How long a write conflict is shown to users, and the maximum number of conflicts that are remembered.
 const NOTICE: Moment = Moment::from_secs(3600);
 const MAX_CONFLICTS: usize = 100;
 
-/// Orders the versions of a record.
+/// A logical timestamp that orders the versions of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Stamp {
-    /// When it was written, or one more than the latest that its author knew of any record.
+    /// The write time in milliseconds since 1970, or one more than the latest timestamp that the author knew, whichever is
+    /// greater.
     ms: u64,
     #[serde(with = "node_id")]
     node: NodeId,
 }
 
 impl Stamp {
-    /// That of a record that was never written.
+    /// The timestamp of a record that was never written.
     const NEVER: Stamp = Stamp { ms: 0, node: NodeId::from_bytes([0; 16]) };
 }
 
 /// A version of a record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Version {
-    /// None if it was deleted.
+    /// `None` if the record was deleted.
     value: Option<Vec<u8>>,
     stamp: Stamp,
-    /// The version that its author saw. What was written since was written without knowing of this one.
+    /// The timestamp of the version that the author replaced. A version with a timestamp between `base` and `stamp` was written
+    /// concurrently.
     base: Stamp,
-    /// When it was deleted, by the clock of the node that has this: in milliseconds since 1970.
+    /// When the record was deleted, in milliseconds since 1970 by this node's clock.
     deleted_ms: u64,
 }
 
-/// A record as it goes from node to node.
+/// A record in the form in which nodes exchange it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub(crate) key: String,
     value: Option<Vec<u8>>,
     stamp: Stamp,
     base: Stamp,
-    /// How long ago it was deleted. Clocks may differ.
+    /// Milliseconds since the record was deleted. This is an age, not a time, because the nodes' clocks may differ.
     deleted_for_ms: u64,
 }
 
 impl Record {
-    /// How many bytes it takes, more or less.
+    /// Returns the approximate size in bytes.
     pub(crate) fn size(&self) -> usize {
         self.key.len() + self.value.as_ref().map_or(0, Vec::len) + size_of::<Record>()
     }
 }
 
-/// Two versions of an object were written without knowing of each other.
+/// A write conflict: two nodes wrote the same object concurrently.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Conflict {
-    /// The author of the version that is kept, and of the other one.
+    /// The authors of the version that was kept and of the version that was discarded.
     pub(crate) kept: NodeId,
     pub(crate) lost: NodeId,
     noted: Moment,
 }
 
-/// All records.
+/// This node's copy of all records.
 #[derive(Debug, Default)]
 pub(crate) struct Records {
     versions: BTreeMap<String, Version>,
     hashes: Hashes,
-    /// The hash of all objects.
+    /// The combined hash of all user objects, excluding node entries.
     objects: u64,
-    /// The latest stamp of all.
+    /// The latest timestamp that this node has seen.
     latest_ms: u64,
-    /// The deleted records in the order in which they are evicted: whether it is an object, its stamp and its key. Every node
-    /// has the same order, so all keep the same ones.
+    /// The tombstones in eviction order, as (is a user object, timestamp, key). The order is the same on every node, so all
+    /// nodes keep the same tombstones.
     deletions: BTreeSet<(bool, Stamp, String)>,
     conflicts: BTreeMap<String, Conflict>,
-    /// The objects that were removed because the mesh no longer had them after a long absence, and when.
+    /// The objects that this node removed after a long disconnection because the other nodes no longer had them, with the time
+    /// of removal.
     outdated: BTreeMap<String, Moment>,
     unsaved: BTreeSet<String>,
 }
 
 impl Records {
-    /// The value of a record.
+    /// Returns the value of a record.
     pub(crate) fn get(&self, key: &str) -> Option<&[u8]> {
         self.versions.get(key)?.value.as_deref()
     }
 
-    /// The records below a prefix, by key.
+    /// Returns the records whose keys start with `prefix`, sorted by key.
     pub(crate) fn below(&self, prefix: &str) -> impl Iterator<Item = (&str, &[u8])> {
         let from = self.versions.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
         let below = from.take_while(move |(key, _)| key.starts_with(prefix));
@@ -122,17 +126,17 @@ impl Records {
         &self.hashes
     }
 
-    /// The hash of all objects.
+    /// Returns the combined hash of all user objects, excluding node entries.
     pub(crate) fn objects(&self) -> u64 {
         self.objects
     }
 
-    /// The latest stamp that is known.
+    /// Returns the latest timestamp that this node has seen.
     pub(crate) fn latest_ms(&self) -> u64 {
         self.latest_ms
     }
 
-    /// Another node knows this stamp.
+    /// Advances the logical clock to a timestamp received from another node.
     pub(crate) fn note_stamp(&mut self, ms: u64) {
         if ms < LATEST {
             self.latest_ms = self.latest_ms.max(ms);
@@ -143,12 +147,12 @@ impl Records {
         &self.conflicts
     }
 
-    /// The keys of the objects that [`Records::remove_unknown`] has removed recently.
+    /// Returns the keys of the objects that [`Records::remove_unknown`] removed recently.
     pub(crate) fn outdated(&self) -> impl Iterator<Item = &str> {
         self.outdated.keys().map(String::as_str)
     }
 
-    /// Writes a record as this node, or deletes it.
+    /// Writes a record with `node` as its author, or deletes the record if `value` is `None`.
     pub(crate) fn put(&mut self, key: String, value: Option<Vec<u8>>, node: NodeId, env: &mut Env) {
         if !is_storable(&key, value.as_deref()) || value.is_some() && !self.has_room_for(&key) {
             env.drops.limit += 1;
@@ -168,7 +172,7 @@ impl Records {
         env.report(Output::Record(key, value));
     }
 
-    /// Takes in a record that another node has told `node`, which is this one, if it is later than what is known.
+    /// Merges a record received from another node, if it is newer than the local version. `node` is the id of this node.
     pub(crate) fn merge(&mut self, record: Record, node: NodeId, table: &Table, env: &mut Env) {
         let Record { key, value, stamp, base, deleted_for_ms } = record;
         let is_storable = is_storable(&key, value.as_deref());
@@ -176,7 +180,7 @@ impl Records {
             env.drops.limit += 1;
             return;
         }
-        // An expired deletion is not stored for its own sake, but it still deletes.
+        // An expired tombstone is ignored, unless there is still a local value for it to delete.
         let is_over = value.is_none() && deleted_for_ms >= lifetime(&key) && !self.has_value(&key);
         if is_over || is_entry(&key) && !table.is_author(&stamp.node) {
             return;
@@ -185,7 +189,8 @@ impl Records {
         let says_so = |known: &Version| known.value.is_some() && known.stamp.node == node;
         let is_known = |known: &Version| known.stamp >= stamp || says_so(known);
         if is_own_block && !self.versions.get(&key).is_some_and(is_known) {
-            // It has lost what it wrote, and its right with it: another node may have the block by now.
+            // This node wrote the block record but has since lost that state, and with it the right to the block. Another node
+            // may own the block by now.
             return self.withdraw(key, stamp, env);
         }
         let deleted_ms = if value.is_none() { env.now.wall_ms.saturating_sub(deleted_for_ms) } else { 0 };
@@ -211,9 +216,9 @@ impl Records {
         self.set(key, version);
     }
 
-    /// Deletes what this node has said.
+    /// Replaces a record that this node wrote with a tombstone.
     fn withdraw(&mut self, key: String, base: Stamp, env: &mut Env) {
-        // Later than that version only, so that it does not delete what the new owner has written.
+        // Make the tombstone only just newer than the withdrawn version, so that it does not delete the new owner's record.
         let stamp = Stamp { ms: base.ms + 1, ..base };
         env.rumors.add_own_key(&key, env.now.moment);
         env.report(Output::Record(key.clone(), None));
@@ -246,7 +251,7 @@ impl Records {
         }
     }
 
-    /// Removes a record without a trace.
+    /// Removes a record without leaving a tombstone. Returns true if the record had a value.
     fn remove(&mut self, key: &str) -> bool {
         let Some(version) = self.versions.remove(key) else { return false };
         self.toggle(key, version.stamp);
@@ -265,7 +270,8 @@ impl Records {
         }
     }
 
-    /// This node has lost its blocks: deletes what says that it has them, unless another node has said so since.
+    /// Deletes the `block/` records that this node wrote, after the node has lost its blocks. Records that a new owner has
+    /// overwritten are kept.
     pub(crate) fn withdraw_blocks(&mut self, node: NodeId, env: &mut Env) {
         let own = self.versions.iter().filter(|(key, version)| {
             key.starts_with(BLOCKS) && version.value.is_some() && version.stamp.node == node
@@ -274,15 +280,15 @@ impl Records {
         own.into_iter().for_each(|(key, stamp)| self.withdraw(key, stamp, env));
     }
 
-    /// Removes the entries of a node that was forgotten.
+    /// Removes the entries of a node that was removed from the mesh.
     pub(crate) fn remove_entries(&mut self, node: &NodeId, env: &mut Env) {
         let is_its = |(key, version): &(&String, &Version)| is_entry(key) && version.stamp.node == *node;
         let keys: Vec<String> = self.versions.iter().filter(is_its).map(|(key, _)| key.clone()).collect();
         self.remove_all(keys, env);
     }
 
-    /// Removes the records in these buckets that the mesh does not have. Entries of this node stay, and so do objects that were
-    /// written after `shared_ms`: the others may never have seen them.
+    /// Removes the records in `buckets` whose keys are not in `theirs`, the keys that another member has. Keeps this node's own
+    /// entries, and objects written since `shared_ms`, which the other nodes may never have received.
     pub(crate) fn remove_unknown(
         &mut self,
         buckets: &BTreeSet<u8>,
@@ -311,7 +317,7 @@ impl Records {
         }
     }
 
-    /// Keeps the deletions of objects from expiring, for a member that has not heard of them yet.
+    /// Keeps the tombstones of objects from expiring, because a member may not have received them yet.
     pub(crate) fn renew_deletions(&mut self, now_ms: u64) {
         for (.., key) in self.deletions.iter().filter(|(is_object, ..)| *is_object) {
             if let Some(version) = self.versions.get_mut(key) {
@@ -320,7 +326,7 @@ impl Records {
         }
     }
 
-    /// Forgets old deletions and old notices.
+    /// Removes expired tombstones, and expired notices about conflicts and removed objects.
     pub(crate) fn clean(&mut self, env: &Env) {
         let is_over = |key: &str, version: &Version| {
             version.value.is_none() && env.now.wall_ms >= version.deleted_ms.saturating_add(lifetime(key))
@@ -334,17 +340,17 @@ impl Records {
         self.outdated.retain(|_, noted| env.now.moment < *noted + NOTICE);
     }
 
-    /// The records of these keys.
+    /// Returns the records with the given keys, including tombstones.
     pub(crate) fn of(&self, keys: &BTreeSet<String>, now_ms: u64) -> Vec<Record> {
         keys.iter().filter_map(|key| Some(record(key, self.versions.get(key)?, now_ms))).collect()
     }
 
-    /// The hashes of all records, with their buckets.
+    /// Returns the bucket and hash of every record.
     pub(crate) fn items(&self) -> impl Iterator<Item = (u8, u64)> {
         self.versions.iter().map(|(key, version)| item(key, version.stamp))
     }
 
-    /// The records whose bucket and hash are wanted.
+    /// Returns the records whose bucket and hash satisfy `is_wanted`.
     pub(crate) fn records_where(&self, is_wanted: impl Fn(u8, u64) -> bool, now_ms: u64) -> Vec<Record> {
         let is_wanted = |(key, version): &(&String, &Version)| {
             let (bucket, hash) = item(key, version.stamp);
@@ -354,7 +360,7 @@ impl Records {
         wanted.map(|(key, version)| record(key, version, now_ms)).collect()
     }
 
-    /// The first of these buckets, as far as their records have at most so many bytes together; at least one.
+    /// Returns the first of `buckets` whose records total at most `most` bytes. The first bucket is always included.
     pub(crate) fn limit(&self, buckets: &BTreeSet<u8>, most: usize) -> BTreeSet<u8> {
         let mut sizes: BTreeMap<u8, usize> = buckets.iter().map(|bucket| (*bucket, 0)).collect();
         for (key, version) in &self.versions {
@@ -372,7 +378,7 @@ impl Records {
         sizes.into_iter().take_while(fits).map(|(bucket, _)| bucket).collect()
     }
 
-    /// Adds what has to be written to the disk.
+    /// Appends the unsaved changes to `entries`, to be written to disk.
     pub(crate) fn save(&mut self, entries: &mut Entries) {
         for key in mem::take(&mut self.unsaved) {
             let version = self.versions.get(&key).map(encode);
@@ -380,25 +386,25 @@ impl Records {
         }
     }
 
-    /// Whether [`Records::save`] has something.
+    /// Returns true if there are changes for [`Records::save`] to write.
     pub(crate) fn is_unsaved(&self) -> bool {
         !self.unsaved.is_empty()
     }
 
-    /// Takes in what is on the disk.
+    /// Loads the records that were read from disk.
     pub(crate) fn load(&mut self, versions: Vec<(String, Version)>) {
         versions.into_iter().for_each(|(key, version)| self.set(key, version));
         self.unsaved.clear();
     }
 
-    /// The nodes that have entries.
+    /// Returns the nodes that have written at least one node entry.
     pub(crate) fn authors(&self) -> BTreeSet<NodeId> {
         let entries = self.versions.iter().filter(|(key, _)| is_entry(key));
         entries.map(|(_, version)| version.stamp.node).collect()
     }
 }
 
-/// Before the key of each record on the disk.
+/// The prefix of each record's key on disk.
 pub const SAVED: &str = "record/";
 
 fn record(key: &str, version: &Version, now_ms: u64) -> Record {
@@ -407,23 +413,24 @@ fn record(key: &str, version: &Version, now_ms: u64) -> Record {
     Record { key: key.into(), value, stamp, base, deleted_for_ms }
 }
 
-/// Whether every node can keep a record: databases take printable ASCII only as a key.
+/// Returns true if every node can store the record: it is within the size limits, and its key is printable ASCII, as the
+/// databases require.
 fn is_storable(key: &str, value: Option<&[u8]>) -> bool {
     let is_printable = key.bytes().all(|byte| matches!(byte, b' '..=b'~'));
     is_printable && key.len() <= MAX_KEY && value.is_none_or(|value| value.len() <= MAX_VALUE)
 }
 
-/// Whether a key is that of an entry, which belongs to a node.
+/// Returns true if the key names an entry that belongs to a node, rather than a user object.
 fn is_entry(key: &str) -> bool {
     ENTRIES.iter().any(|prefix| key.starts_with(prefix))
 }
 
-/// How long the deletion of a record is remembered.
+/// Returns how long the tombstone of a record is kept, in milliseconds.
 fn lifetime(key: &str) -> u64 {
     if is_entry(key) { ENTRY_MS } else { OBJECT_MS }
 }
 
-/// The bucket of a record, and the hash of a version of it.
+/// Returns the bucket of a record and the hash of one of its versions.
 fn item(key: &str, stamp: Stamp) -> (u8, u64) {
     let name = of_text(key);
     let [bucket, ..] = name.to_be_bytes();

@@ -72,7 +72,7 @@ impl Mesh {
         self.reports.requests.insert(self.env.random.number(), request);
     }
 
-    /// Sends the questions that are due, and ends the requests that are complete or overdue.
+    /// Sends the report requests that are due, and finishes the collections that are complete or have timed out.
     pub(crate) fn advance_reports(&mut self) {
         let now = self.env.now.moment;
         for (number, mut request) in mem::take(&mut self.reports.requests) {

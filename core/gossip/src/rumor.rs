@@ -1,7 +1,7 @@
-//! News: what a node has just heard or changed, it tells some others once.
+//! Push gossip: a node sends each change that it makes or receives once to a few other members.
 //!
-//! Almost all members hear of it within a few steps, each from several others. The rest finds out by comparing: see
-//! [`crate::compare`].
+//! A change reaches almost all members within a few rounds, usually from several senders. The remaining members get it when
+//! they compare their state: see [`crate::compare`].
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -9,37 +9,38 @@ use std::mem;
 use crate::Moment;
 use crate::life::Peer;
 
-/// How many members are told.
+/// Number of members to which each change is sent.
 pub(crate) const LISTENERS: usize = 4;
-/// News of such a time is told together.
+/// How long changes are collected before they are sent in one message.
 const GATHERING: Moment = Moment::from_millis(20);
-/// After a recount every node has news, and most of it is the same: the node that counted tells it, too.
+/// Delay before a node gossips the results of a recount. All nodes have mostly the same changes then, and the node that ran the
+/// recount sends them too.
 const HOLDING_BACK: Moment = Moment::from_secs(2);
 
-/// When others are told of what a node has heard.
+/// When a change is gossiped to other members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Spread {
     Now,
-    /// They probably hear it from others: see [`HOLDING_BACK`].
+    /// After a delay, because the members probably receive the change from another node: see [`HOLDING_BACK`].
     Later,
 }
 
-/// What to tell others, by its names.
+/// The keys of the nodes, block numbers and records whose changes must be gossiped.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct News {
     pub(crate) peers: BTreeSet<Peer>,
     pub(crate) numbers: BTreeSet<u16>,
     pub(crate) keys: BTreeSet<String>,
-    /// The member that told all of it, which knows it.
+    /// The member that sent all of these changes, if there is one. They are not sent back to it.
     pub(crate) source: Option<Peer>,
 }
 
-/// News that waits.
+/// The queue of changes that are waiting to be gossiped.
 #[derive(Debug, Default)]
 pub(crate) struct Rumors {
-    /// The member whose message is being read.
+    /// The sender of the message that is being handled.
     pub(crate) source: Option<Peer>,
-    /// This node is about to hear everything, which all others know.
+    /// True during a full synchronization. Received changes are then not gossiped, because all other members already have them.
     pub(crate) is_quiet: bool,
     news: News,
     due: Option<Moment>,
@@ -54,7 +55,7 @@ impl Rumors {
         }
     }
 
-    /// This node itself has changed, whoever caused that.
+    /// Queues a change to this node's own description. It counts as a local change, even if a received message caused it.
     pub(crate) fn add_own(&mut self, peer: Peer, now: Moment) {
         let source = self.source.take();
         self.add_peer(peer, now);
@@ -67,7 +68,7 @@ impl Rumors {
         }
     }
 
-    /// This node has written a record, whoever caused that.
+    /// Queues a record that this node wrote. It counts as a local change, even if a received message caused it.
     pub(crate) fn add_own_key(&mut self, key: &str, now: Moment) {
         let source = self.source.take();
         self.add_key(key, now);
@@ -89,12 +90,12 @@ impl Rumors {
         }
     }
 
-    /// Others tell of this number already.
+    /// Cancels the delayed gossip about a block number, because other nodes are already spreading it.
     pub(crate) fn drop_number(&mut self, number: u16) {
         self.later.remove(&number);
     }
 
-    /// Makes room for more news, if this node tells it.
+    /// Starts or extends the current batch of changes. Returns false if the change should not be gossiped.
     fn begin(&mut self, now: Moment) -> bool {
         if self.is_quiet && self.source.is_some() {
             return false;
@@ -110,7 +111,7 @@ impl Rumors {
         true
     }
 
-    /// What to tell now.
+    /// Takes the changes that are due to be sent.
     pub(crate) fn take_due(&mut self, now: Moment) -> Option<News> {
         if self.later_due.is_some_and(|due| due <= now) {
             self.later_due = None;
@@ -126,7 +127,7 @@ impl Rumors {
         Some(mem::take(&mut self.news))
     }
 
-    /// Tells everything now that does not have to wait for others.
+    /// Makes the current batch due immediately. Changes queued with [`Spread::Later`] keep their delay.
     pub(crate) fn hurry(&mut self, now: Moment) {
         self.due = self.due.map(|due| due.min(now));
     }
@@ -161,7 +162,7 @@ mod tests {
         assert_eq!(rumors.deadline(), None);
         rumors.source = None;
         rumors.add_key("c", SECOND);
-        assert!(rumors.take_due(2 * SECOND).is_some(), "its own news is told all the same");
+        assert!(rumors.take_due(2 * SECOND).is_some(), "local changes are still gossiped");
         rumors.source = Some(one);
         rumors.add_own(other, SECOND);
         assert!(rumors.deadline().is_some());

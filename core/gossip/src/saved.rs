@@ -1,4 +1,4 @@
-//! The mesh on disk: entries by key, each with the version of its form.
+//! The mesh's on-disk state: key-value entries, each starting with a format version.
 
 use std::net::SocketAddr;
 
@@ -11,41 +11,38 @@ use crate::records::{SAVED, Version};
 use crate::ring::rights::Rights;
 use crate::ring::table::Facts;
 
-/// The version of all forms.
+/// The format version of all entries.
 const VERSION: u8 = 1;
 
-/// Entries to write, or to delete.
+/// Entries to write to disk. A value of `None` deletes the entry.
 pub(crate) type Entries = Vec<(String, Option<Vec<u8>>)>;
 
-/// Why what is on the disk cannot be used.
+/// The reason why the saved state cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum SavedError {
-    /// A later release has written it.
+    /// A later release wrote the entry.
     #[error("this node's mesh state was written by a later release (entry {key}): run that release")]
     Later {
-        /// The entry.
         key: String,
     },
-    /// It makes no sense.
+    /// The entry cannot be decoded.
     #[error(
         "this node's mesh state is damaged (entry {key}): remove it, and the node joins again; its pods keep \
          their addresses"
     )]
     Damaged {
-        /// The entry.
         key: String,
     },
-    /// Without it nothing can be used.
+    /// A required entry is missing.
     #[error("this node's mesh state has no entry {key}: remove it, and the node joins again")]
     Missing {
-        /// The entry.
         key: &'static str,
     },
 }
 
-/// The form of an entry on disk.
+/// Encodes a value for the disk, preceded by the format version.
 pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    // Numbers and texts become bytes without fail.
+    // Serializing numbers and strings cannot fail.
     let body = postcard::to_stdvec(value).unwrap_or_default();
     [[VERSION].as_slice(), &body].concat()
 }
@@ -60,13 +57,13 @@ fn decode<T: DeserializeOwned>(key: &str, bytes: &[u8]) -> Result<T, SavedError>
     }
 }
 
-/// When this node last heard another one, or ran without others, by its clock.
+/// The wall-clock time at which this node last received a message from another node, or ran as the only node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Heard {
     pub(crate) ms: u64,
 }
 
-/// Objects that were written before this time have reached every member, as all of them were alive afterwards.
+/// A wall-clock time. Objects written before it have reached every member, because all members were alive afterwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Shared {
     pub(crate) ms: u64,
@@ -82,7 +79,7 @@ impl Shared {
     }
 }
 
-/// Everything that is on the disk.
+/// The decoded on-disk state.
 #[derive(Debug)]
 pub(crate) struct Saved {
     pub(crate) charter: Charter,
@@ -95,7 +92,7 @@ pub(crate) struct Saved {
 }
 
 impl Saved {
-    /// Reads the entries. Those of a kind that this release does not know are passed over.
+    /// Decodes the entries. Entries of a kind that this release does not know are skipped.
     pub(crate) fn read(entries: &[(String, Vec<u8>)]) -> Result<Saved, SavedError> {
         let (mut charter, mut rights, mut shared) = (None, None, None);
         let (mut facts, mut versions) = (Facts::default(), Vec::new());
@@ -119,7 +116,7 @@ impl Saved {
         }
         let charter = charter.ok_or(SavedError::Missing { key: "charter" })?;
         let rights = rights.ok_or(SavedError::Missing { key: "ring" })?;
-        // Earlier releases did not store it.
+        // Earlier releases did not store the `shared` entry.
         let shared = shared.unwrap_or(Shared::as_of(heard.ms));
         Ok(Saved { charter, rights, facts, versions, contacts, heard, shared })
     }

@@ -1,30 +1,31 @@
-//! Sealing messages, so that only members read them and write new ones.
+//! Authenticated encryption of gossip, so that only members can read or create messages.
 
 use crypto_secretbox::{AeadInPlace, KeyInit, XSalsa20Poly1305};
 use zeroize::Zeroizing;
 
 use crate::env::Random;
 
-/// The first two bytes of a sealed message: its kind, and the version of gossip.
+/// The first two bytes of an encrypted message: the message kind and the gossip protocol version.
 const HEADER: [u8; 2] = [1, 1];
 const NONCE: usize = 24;
 const TAG: usize = 16;
 
-/// Seals messages by one key, and opens those that were sealed by any of several: while keys are changed, some members have the
-/// new ones already.
+/// Encrypts messages with one key, and decrypts them with any of several keys. During a key rotation, some members already use
+/// the new key.
 pub struct Sealer {
     keys: Vec<XSalsa20Poly1305>,
     nonces: Random,
 }
 
 impl Sealer {
-    /// A sealer that uses the first key. The seed has to be random, and another one each time: a nonce must not repeat.
+    /// Creates a sealer that encrypts with the first key. The seed must be random and must never be reused, because nonces must
+    /// not repeat.
     pub fn new(keys: Vec<Zeroizing<[u8; 32]>>, seed: [u8; 32]) -> Sealer {
         let keys = keys.iter().map(|key| XSalsa20Poly1305::new((&**key).into())).collect();
         Sealer { keys, nonces: Random::new(seed) }
     }
 
-    /// A message as it leaves the node: 1 and the version, a nonce of 24 bytes, and the secretbox. Without a key it is empty.
+    /// Encrypts a message. The result is the 2-byte header, a 24-byte nonce and the secretbox. It is empty if there is no key.
     pub fn seal(&mut self, plain: &[u8]) -> Vec<u8> {
         let Some(key) = self.keys.first() else { return Vec::new() };
         let (nonce, mut text) = (self.nonces.bytes::<NONCE>(), plain.to_vec());
@@ -34,7 +35,7 @@ impl Sealer {
         }
     }
 
-    /// The message behind a sealed one. None if no key opens it.
+    /// Decrypts a message. Returns `None` if no key authenticates it.
     pub fn open(&self, sealed: &[u8]) -> Option<Vec<u8>> {
         let (nonce, sealed) = sealed.strip_prefix(&HEADER)?.split_first_chunk::<NONCE>()?;
         let (tag, sealed) = sealed.split_first_chunk::<TAG>()?;
@@ -67,6 +68,6 @@ mod tests {
             assert_eq!(sealer(&[1]).open(&other), None, "{at}");
         }
         assert_eq!(sealer(&[1]).open(&sealed[..20]), None);
-        assert_ne!(sealer_of_one.seal(b"a message"), sealed, "another nonce");
+        assert_ne!(sealer_of_one.seal(b"a message"), sealed, "each message has a new nonce");
     }
 }

@@ -1,4 +1,4 @@
-//! What people see of the mesh.
+//! The mesh's status and warnings, as shown to users.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -9,12 +9,12 @@ use crate::members::MemberState;
 use crate::mesh::Mesh;
 use crate::{Charter, Moment, NUMBERS};
 
-/// How long others may take to answer until people are told.
+/// How long this node waits for other nodes' answers before it warns the user.
 const PATIENCE: Moment = Moment::from_secs(5);
-/// How many names are told.
+/// Maximum number of node names in a warning.
 const MAX_NAMES: usize = 3;
 
-/// A condition of the mesh.
+/// A warning about the state of the mesh.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Note {
     pub code: Code,
@@ -22,40 +22,37 @@ pub struct Note {
     pub message: String,
 }
 
-/// The mesh as this node knows it.
+/// This node's view of the mesh.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
-    /// Which mesh it is.
+    /// The mesh's identity: its id, founder and creation time.
     pub charter: Charter,
-    /// Whether this node is a member yet.
+    /// True if this node has finished joining.
     pub is_member: bool,
-    /// Every node that was not forgotten, by name, and those that were a moment ago.
+    /// All current and recently removed nodes, sorted by name.
     pub members: Vec<MemberStatus>,
 }
 
-/// A node of the mesh.
+/// The status of one node in the mesh.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberStatus {
-    /// Its name.
     pub name: NodeName,
-    /// Its id.
     pub node: NodeId,
-    /// Where it takes messages.
+    /// The address at which the node receives gossip.
     pub address: Option<SocketAddr>,
-    /// The outside address of the NAT router that keeps others from opening connections to it.
+    /// The external address of the node's NAT router, if that router blocks incoming connections.
     pub behind_nat: Option<IpAddr>,
-    /// Whether it lives.
     pub state: MemberState,
-    /// Since when, in milliseconds since 1970; 0 if that is not known.
+    /// When the node entered `state`, in milliseconds since 1970, or 0 if unknown.
     pub since_ms: u64,
-    /// How many numbers of the ring it has.
+    /// How many block numbers the node owns.
     pub owned: u16,
-    /// How many of them it uses.
+    /// How many of its block numbers the node uses.
     pub in_use: u16,
 }
 
 impl Mesh {
-    /// The mesh as this node knows it.
+    /// Returns this node's view of the mesh.
     pub fn status(&self) -> Status {
         let table = &self.ring.table;
         let states = self.members.states();
@@ -90,7 +87,7 @@ impl Mesh {
         Status { charter: self.charter.clone(), is_member: self.ring.is_member(), members }
     }
 
-    /// Everything that people should know now.
+    /// Returns the current warnings for the user.
     pub fn notes(&self) -> Vec<Note> {
         let mut notes = self.registration_notes();
         let (missing, waited) = self.ring.missing_answers(self.env.now.moment);
@@ -147,7 +144,7 @@ impl Mesh {
     }
 }
 
-/// What to do about nodes that do not answer.
+/// Returns a message that names the nodes that have not answered, and says what to do about them.
 fn advice(missing: &[&Life]) -> String {
     let names = Names::first(MAX_NAMES, missing.iter().map(|life| &life.name));
     let first = missing.first().map(|life| life.name.as_str()).unwrap_or_default();

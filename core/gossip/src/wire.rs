@@ -1,4 +1,4 @@
-//! Messages between members, and how they are written.
+//! Messages between members, and their wire format.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,54 +11,57 @@ use crate::ring::message::RingMessage;
 use crate::ring::table::Facts;
 use crate::{Moment, Token};
 
-/// The longest message in bytes. Longer ones go in parts.
+/// Maximum message length in bytes. Longer messages are split into parts.
 const MAX_MESSAGE: usize = 60_000;
-/// The most parts of a message, and how many bytes may wait for their other parts.
+/// Maximum number of parts per message, and maximum number of bytes buffered for reassembly.
 const MAX_PARTS: u16 = 128;
 const MAX_WAITING: usize = 16 << 20;
-/// How long the parts of a message may take.
+/// How long an incomplete message waits for its remaining parts.
 const PATIENCE: Moment = Moment::from_secs(10);
 
-/// Something that was written or heard.
+/// Updates to the ring's table and to the records.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Changes {
     pub(crate) facts: Facts,
     pub(crate) records: Vec<Record>,
 }
 
-/// A message. New ones come at the end.
+/// A message between members. Add new variants at the end, because the order defines the wire format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Message {
-    /// Of the failure detector, with the hash of everything that the sender knows.
+    /// A message of the SWIM failure detector. `state` is the hash of all the sender's gossiped state.
     Swim { state: u64, bytes: Vec<u8> },
-    /// Asks who lives.
+    /// Asks for the member list.
     AskMembers,
-    /// Who lives.
+    /// The serialized member list.
     Members(Vec<u8>),
-    /// News.
+    /// Recent changes, pushed by gossip.
     Push(Changes),
-    /// What the sender knows, in hashes. One that `is_new` knows less than the others.
+    /// Starts a comparison by sending hashes of the sender's state. `is_new` is true if the sender needs a full
+    /// synchronization.
     Compare { salt: u64, digests: Vec<u8>, is_new: bool },
-    /// The answer for a new one: everything in the buckets that differ. If it `is_all`, there are no others.
+    /// Answers a `Compare` that has `is_new` set, with the full contents of the buckets that differ. `is_all` is true if no
+    /// further buckets differ.
     Contents { buckets: Vec<u8>, changes: Changes, is_all: bool },
-    /// The answer for others: the hashes of everything in the buckets that differ.
+    /// Answers any other `Compare`, with the hashes of all items in the buckets that differ.
     Items { buckets: Vec<u8>, items: Vec<u64> },
-    /// Asks for what has these hashes.
+    /// Asks for the items that have these hashes.
     Want(Vec<u64>),
-    /// About the ring.
+    /// A message about block ownership or registration.
     Ring(RingMessage),
-    /// A message for another member, whom the sender may not reach directly. It goes through at most so many more members.
+    /// A message to forward to member `to`, which the sender may not reach directly. It passes through at most `hops` more
+    /// members.
     Forward { to: Peer, hops: u8, message: Vec<u8> },
     /// A part of a longer message.
     Part { message: u64, part: u16, parts: u16, bytes: Vec<u8> },
-    /// Asks for an answer once the receiver has these objects, and its kernel, too.
+    /// Asks the receiver to answer once it has the objects with this hash and has applied them to its kernel.
     Barrier { barrier: u64, objects: u64 },
-    /// The answer: why it has not, or nothing.
+    /// Answers a `Barrier`. `reasons` explains why the objects are not applied, and is empty on success.
     Settled { barrier: u64, reasons: Vec<String> },
     /// Tells `to` which address its messages come from, and which one they came from `before`. A message with `padding` is too
     /// long for a datagram, so its arrival proves that connections to that address reach the node.
     Seen { to: Peer, address: IpAddr, before: Option<IpAddr>, padding: Vec<u8> },
-    /// Asks a node behind NAT to open a connection and collect a long message.
+    /// Asks a node behind NAT to open a TCP connection and fetch a long message.
     Fetch(Token),
     /// Asks for the receiver's report. The number identifies the request.
     AskReport(u64),
@@ -66,29 +69,30 @@ pub(crate) enum Message {
     Report(u64, Vec<u8>),
 }
 
-/// A message as it was read.
+/// A message together with information about its sender.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Envelope {
     pub(crate) from: Peer,
-    /// Where the sender takes messages. Those by TCP come from another port.
+    /// The sender's gossip port. Messages sent over TCP have a different source port.
     pub(crate) port: u16,
-    /// The latest stamp that it knows: what the receiver writes because of this message is later, whatever its clock says.
+    /// The latest record timestamp that the sender knows. Records that the receiver writes afterwards get a later timestamp,
+    /// even if its clock is behind.
     pub(crate) latest_ms: u64,
     pub(crate) message: Message,
 }
 
 impl Envelope {
-    /// Reads a message; None if it makes no sense.
+    /// Decodes a message. Returns `None` if it is malformed.
     pub(crate) fn read(bytes: &[u8]) -> Option<Envelope> {
         postcard::from_bytes(bytes).ok()
     }
 
     fn write(&self) -> Vec<u8> {
-        // Numbers and texts become bytes without fail.
+        // Serializing numbers and strings cannot fail.
         postcard::to_stdvec(self).unwrap_or_default()
     }
 
-    /// Writes the message, in parts if it is long. `number` tells them from those of other messages.
+    /// Encodes the message, and splits it into parts if it is long. `number` identifies the parts of this message.
     pub(crate) fn pack(self, number: u64) -> Vec<Vec<u8>> {
         let whole = self.write();
         if whole.len() <= MAX_MESSAGE {
@@ -103,7 +107,7 @@ impl Envelope {
     }
 }
 
-/// Messages of which some parts are missing.
+/// The reassembly buffer for messages whose parts have not all arrived.
 #[derive(Debug, Default)]
 pub(crate) struct Parts(BTreeMap<(Peer, u64), Partial>);
 
@@ -120,7 +124,7 @@ impl Partial {
 }
 
 impl Parts {
-    /// Takes in part `part` of `parts`; returns the message if it is the last one missing.
+    /// Stores part number `part` of `parts`. Returns the whole message once all parts have arrived.
     pub(crate) fn add(
         &mut self,
         message: (Peer, u64),
@@ -165,7 +169,7 @@ mod tests {
         for bytes in packed {
             let packed = Envelope::read(&bytes).unwrap();
             let Message::Part { message, part, parts: all, bytes } = packed.message else {
-                panic!("it is no part")
+                panic!("expected a message part")
             };
             whole = whole.or(parts.add((packed.from, message), (part, all), bytes, Moment::ZERO));
         }

@@ -1,4 +1,4 @@
-//! Laws of the mesh: what a node knows does not depend on the order in which it hears things, nor on how often.
+//! Property tests of the mesh: a node's state does not depend on the order of messages, or on duplicates.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -35,13 +35,13 @@ fn at(moment: Duration) -> Now {
     Now { moment, wall_ms: 1_800_000_000_000 + moment.as_millis() as u64 }
 }
 
-/// Some nodes, and every message that one of them has sent.
+/// A simulated mesh that records every message sent.
 struct Members {
     nodes: Vec<Mesh>,
     now: Duration,
     wire: VecDeque<(u8, SocketAddr, Vec<u8>)>,
     sent: Vec<(u8, Vec<u8>)>,
-    /// They do not hear each other.
+    /// True if the network drops all messages.
     is_cut: bool,
 }
 
@@ -75,7 +75,7 @@ impl Members {
         }
     }
 
-    /// Lets time pass in steps of 10 ms; a message takes one.
+    /// Advances the time in steps of 10 ms. A message takes one step to arrive.
     fn run(&mut self, time: Duration) {
         let end = self.now + time;
         while self.now < end {
@@ -96,7 +96,7 @@ impl Members {
     }
 }
 
-/// What somebody knows who hears these messages, and whether the last ones told it anything.
+/// Delivers the messages twice to a new node. Returns the node's state, and whether the second delivery changed any record.
 fn listen(messages: &[(u8, Vec<u8>)], now: Duration) -> Knowledge {
     let mut listener = Mesh::new(own(NODES), Start::Join(charter()), [NODES; 32], at(now)).unwrap();
     for (from, message) in messages {
@@ -139,7 +139,7 @@ proptest! {
             members.run(SECOND / 10);
         }
         let in_order = listen(&members.sent, members.now);
-        prop_assert!(!in_order.was_surprised, "what was heard once is no news");
+        prop_assert!(!in_order.was_surprised, "a repeated message must not change any record");
         prop_assert!(in_order.holders.iter().all(Option::is_some));
         let mut shuffled: Vec<_> = members.sent.iter().cloned().zip(0_u64..).collect();
         shuffled.sort_by_key(|(_, place)| (place + 1).wrapping_mul(order | 1).rotate_left(32));

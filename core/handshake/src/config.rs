@@ -1,4 +1,4 @@
-//! What a node brings into its handshakes.
+//! This node's handshake configuration, and the derivation of session keys from two offers.
 
 use tartan_model::{Encryption, NodeId, PublicKey};
 use zeroize::Zeroizing;
@@ -10,34 +10,34 @@ use crate::password::{ClusterId, PasswordKeys};
 use crate::payload::{Offer, PathOffer};
 use crate::random::{self, Source};
 
-/// What a node brings into its handshakes.
+/// This node's identity, passwords and capabilities for handshakes.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// The node.
+    /// This node's id.
     pub node: NodeId,
-    /// Its static key.
+    /// This node's static key pair.
     pub identity: Identity,
-    /// Its cluster.
+    /// The id of this node's cluster.
     pub cluster: ClusterId,
-    /// The keys of its passwords.
+    /// The keys derived from this node's passwords.
     pub passwords: PasswordKeys,
-    /// The ciphers that it accepts for the sleeve.
+    /// The ciphers that this node accepts for the sleeve (the userspace UDP tunnel).
     pub ciphers: Ciphers,
-    /// Whether its kernel has ESP with AES-GCM.
+    /// True if this node's kernel supports ESP with AES-GCM.
     pub has_esp: bool,
-    /// Whether handshakes may come from other addresses than those of peers: nodes behind NAT have some.
+    /// Whether to accept handshakes from addresses that belong to no known peer, as nodes behind NAT need.
     pub accepts_unknown_addresses: bool,
 }
 
 impl Config {
-    /// What goes into a handshake by a line of the password file.
+    /// Returns the credentials for a handshake with the password on this line of the password file.
     pub(crate) fn credentials(&self, line: u8) -> Option<Credentials<'_>> {
         let password = self.passwords.get(line)?;
         Some(Credentials { identity: &self.identity, cluster: &self.cluster, password })
     }
 
-    /// Returns true if a key may be a peer's. With a password, the key of the first contact also counts, and so does any key if
-    /// none is known.
+    /// Returns true if `key` is acceptable as a peer's static key. The published key always is. With password authentication,
+    /// so is the key pinned at first contact, or any key if none is published or pinned.
     pub(crate) fn trusts(
         &self,
         key: PublicKey,
@@ -48,7 +48,7 @@ impl Config {
         published == Some(key) || by_password && !self.passwords.are_public()
     }
 
-    /// Offers a way to this node. No other session may have the SPI.
+    /// Builds the offer that tells a peer how to encrypt packets for this node. `spi` must not be used by another session.
     pub(crate) fn offer(
         &self,
         spi: u32,
@@ -68,7 +68,7 @@ impl Config {
     }
 }
 
-/// Makes the keys of both directions. None if the two sides have no cipher in common.
+/// Derives the keys for both directions. Returns `None` if the two sides have no cipher in common.
 pub(crate) fn agree(channel: &Channel, own: &Offer, peer: &Offer, password_line: u8) -> Option<Agreement> {
     let keys = |offer: &Offer| {
         Some(DirectionKeys {

@@ -1,5 +1,5 @@
-//! Cookies: by returning one, a caller proves that it receives what is sent to its address. They need no memory for each
-//! caller.
+//! Stateless cookies against address spoofing. By returning a cookie, an initiator proves that it receives datagrams at its
+//! source address.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -10,10 +10,10 @@ use crate::Moment;
 use crate::packet::Cookie;
 use crate::random::{self, Source};
 
-/// How long cookies are made with one key. They are accepted for as long again.
+/// How long one key is used to create cookies. Its cookies stay valid for one more period.
 const PERIOD: Duration = Duration::from_secs(120);
 
-/// Makes cookies and checks them.
+/// Creates and verifies cookies.
 pub(crate) struct Cookies {
     key: hmac::Key,
     previous: hmac::Key,
@@ -26,7 +26,7 @@ impl Cookies {
         Cookies { key, previous, made: now }
     }
 
-    /// The cookie for a caller's message 1.
+    /// Returns the cookie for an initiator's address and handshake message 1.
     pub(crate) fn make(
         &mut self,
         from: SocketAddr,
@@ -41,7 +41,7 @@ impl Cookies {
         cookie
     }
 
-    /// Whether a cookie was made for this caller and message, not long ago.
+    /// Returns true if the cookie was recently created for this address and message.
     pub(crate) fn is_valid(
         &mut self,
         cookie: &Cookie,
@@ -71,7 +71,7 @@ fn new_key(random: &mut dyn Source) -> hmac::Key {
     hmac::Key::new(hmac::HMAC_SHA256, &random::array::<32>(random))
 }
 
-/// What a cookie is bound to.
+/// Returns the data that a cookie authenticates: the source address, port and message.
 fn bound(from: SocketAddr, message: &[u8]) -> Vec<u8> {
     let address = match from.ip() {
         IpAddr::V4(address) => address.to_ipv6_mapped(),
@@ -95,10 +95,10 @@ mod tests {
         let mut is_valid = |from, message, now| cookies.is_valid(&cookie, from, message, &mut random, now);
         assert!(is_valid(caller, b"hello".as_slice(), PERIOD / 2));
         assert!(!is_valid(other, b"hello", PERIOD / 2) && !is_valid(caller, b"hullo", PERIOD / 2));
-        assert!(is_valid(caller, b"hello", PERIOD), "by the previous key");
+        assert!(is_valid(caller, b"hello", PERIOD), "the previous key is still accepted");
         assert!(!is_valid(caller, b"hello", 2 * PERIOD));
         let cookie = cookies.make(caller, b"hello", &mut random, 2 * PERIOD);
         let is_valid = cookies.is_valid(&cookie, caller, b"hello", &mut random, 5 * PERIOD);
-        assert!(!is_valid, "after a long silence");
+        assert!(!is_valid, "a cookie expires even if no other cookie was checked meanwhile");
     }
 }

@@ -1,4 +1,4 @@
-//! A handshake that this node has begun.
+//! The state of an outgoing handshake, in which this node is the initiator.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,36 +14,36 @@ use crate::payload::Offer;
 use crate::random::{self, Source};
 use crate::resend::Resend;
 
-/// How long a peer may take to answer until that is called a failure. The same message is sent on.
+/// How long the peer may stay silent before a failure is reported. Retransmission continues afterwards.
 const SILENCE: Duration = Duration::from_secs(3);
-/// How long it may take to confirm.
+/// How long the peer has to confirm the handshake with message 4.
 const CONFIRMATION: Duration = Duration::from_secs(5);
 
-/// A handshake that this node has begun.
+/// A handshake that this node initiated.
 pub(crate) struct Dial {
-    /// What both sides call it by.
+    /// The handshake's id, which both sides use.
     pub(crate) id: u64,
-    /// The lines of the two password files: this node's and the peer's.
+    /// The password lines being tried: the line in this node's file, and the line in the peer's file.
     pub(crate) lines: (u8, u8),
     to: SocketAddr,
     pub(crate) is_trial: bool,
     since: Moment,
-    /// None if the peer has sent nonsense.
+    /// `None` if the peer sent an invalid message.
     stage: Option<Stage>,
-    /// What was sent last.
+    /// The last datagram sent, kept for retransmission.
     datagram: Vec<u8>,
     resend: Resend,
 }
 
 enum Stage {
-    /// Message 1 is sent. It is kept, as it may have to go again with a cookie.
+    /// Message 1 was sent. It is kept because it may have to be sent again with a cookie.
     Called { caller: Box<Caller>, message: Vec<u8> },
-    /// Message 3 is sent, with this offer.
+    /// Message 3 was sent, with this offer.
     Proven { channel: Box<Channel>, offer: Box<Offer> },
 }
 
 impl Dial {
-    /// Begins a handshake.
+    /// Starts a handshake.
     pub(crate) fn new(
         config: &Config,
         to: SocketAddr,
@@ -68,7 +68,7 @@ impl Dial {
         Some(dial)
     }
 
-    /// Sends message 1 with a cookie that the peer has asked for.
+    /// Queues message 1 with the given cookie, which is all zeros until the peer has sent one.
     pub(crate) fn call(&mut self, config: &Config, cookie: &Cookie, now: Moment) {
         if let Some(Stage::Called { message, .. }) = &self.stage {
             let call = Call {
@@ -83,22 +83,23 @@ impl Dial {
         }
     }
 
-    /// Whether it goes on while the peer begins a handshake of its own: for a while, as one direction may be blocked.
+    /// Returns true if this handshake may take precedence over one that the peer starts at the same time. An unanswered
+    /// handshake loses precedence after a while, because one direction may be blocked.
     pub(crate) fn has_precedence(&self, now: Moment) -> bool {
         self.is_proven() || now < self.since + SILENCE
     }
 
-    /// The peer has just shown that it listens: it may have missed what was sent before.
+    /// Retransmits soon. Called when the peer has just become reachable and may have missed earlier messages.
     pub(crate) fn hurry(&mut self, now: Moment) {
         self.resend.hurry(now);
     }
 
-    /// Whether message 3 is sent.
+    /// Returns true if message 3 was sent.
     pub(crate) fn is_proven(&self) -> bool {
         matches!(self.stage, Some(Stage::Proven { .. }))
     }
 
-    /// Reads message 2, and sends message 3 with an offer if the peer's key may be its own.
+    /// Reads message 2. If `check` accepts the peer's static key, queues message 3 with the offer.
     pub(crate) fn prove(
         &mut self,
         message: &[u8],
@@ -139,22 +140,23 @@ impl Dial {
         }
     }
 
-    /// What has to be sent now.
+    /// Returns the destination and the datagram if a transmission is due.
     pub(crate) fn send(&mut self, now: Moment) -> Option<(SocketAddr, Vec<u8>)> {
         self.resend.is_due(now).then(|| (self.to, self.datagram.clone()))
     }
 
-    /// Whether the peer has been silent for so long that people should know.
+    /// Returns true if the peer has been silent for long enough to report a failure.
     pub(crate) fn is_silent(&self, now: Moment) -> bool {
         now >= self.since + SILENCE
     }
 
-    /// Whether to give up. A call goes on for ever, so that a peer is found as soon as it answers.
+    /// Returns true if the handshake has timed out. Except in a password test, message 1 is retransmitted indefinitely, so that
+    /// the peer is found as soon as it answers.
     pub(crate) fn is_over(&self, now: Moment) -> bool {
         (self.is_proven() || self.is_trial) && now >= self.since + CONFIRMATION
     }
 
-    /// When one of these changes.
+    /// Returns the time of the next retransmission or timeout.
     pub(crate) fn due(&self, now: Moment) -> Moment {
         let silences = [SILENCE, CONFIRMATION].map(|silence| self.since + silence);
         silences.into_iter().filter(|at| *at > now).fold(self.resend.at, Moment::min)

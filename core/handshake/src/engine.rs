@@ -1,4 +1,4 @@
-//! The engine: datagrams, time and what the cluster says of peers come in; datagrams and keys go out.
+//! The handshake state machine. Its inputs are datagrams, the time and peer configuration. Its outputs are datagrams and keys.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,80 +21,80 @@ use crate::peer::{Peer, PeerConfig, Protection};
 use crate::random::{self, Generator};
 use crate::trial::{Trial, TrialReport};
 
-/// How many handshakes begin at once, and how long after that the next ones do: each takes 0.2 ms of CPU, and a node has up
-/// to a thousand peers when it starts.
+/// Number of handshakes started in one batch, and the pause between batches. Each handshake takes 0.2 ms of CPU, and a starting
+/// node can have a thousand peers.
 const AT_ONCE: usize = 8;
 const BREATH: Duration = Duration::from_millis(10);
-/// New keys are due after an hour. Ten percent more or less keep peers apart.
+/// The rekeying interval. A jitter of ±10% keeps peers from rekeying at the same time.
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// What the engine wants done.
+/// An action that the caller of the engine must perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
     /// Send this datagram.
     Send(SocketAddr, Vec<u8>),
-    /// Put the peer's [`Engine::protection`] in place, and then call [`Engine::applied`].
+    /// Apply the peer's [`Engine::protection`] to the data path, then call [`Engine::applied`].
     Protect(NodeId),
-    /// Keep this key of a peer for the next start: it is the one of the first contact.
+    /// Save the peer's static key, which was pinned at first contact, for the next start.
     Pin(NodeId, PublicKey),
 }
 
-/// What came in since the beginning.
+/// Handshake statistics since the engine was created.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Handshakes that gave keys.
+    /// Handshakes that produced keys.
     pub completed: u64,
-    /// Callers that had another password.
+    /// Incoming handshakes with a wrong password.
     pub wrong_passwords: u64,
-    /// Datagrams that were no handshake, or belonged to none.
+    /// Datagrams that were invalid or belonged to no known handshake.
     pub malformed: u64,
-    /// Calls from addresses that are none of a peer.
+    /// Handshake requests rejected because their source address belongs to no peer.
     pub strangers: u64,
-    /// Calls that were answered by a cookie.
+    /// Handshake requests that were answered with a cookie.
     pub cookies: u64,
-    /// Calls that were dropped: too many at a time, or after too many wrong passwords.
+    /// Handshake requests dropped because too many were in progress, or because their source had tried too many wrong
+    /// passwords.
     pub dropped: u64,
 }
 
-/// What people want to know of a peer.
+/// The encryption status of one peer, as shown to users.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerReport {
-    /// The peer.
     pub peer: NodeId,
-    /// The keys in use; None if packets leave in clear, or are dropped because encryption is required.
+    /// The keys in use. `None` if packets are sent unencrypted, or are dropped because encryption is required.
     pub keys: Option<Agreement>,
-    /// When these were agreed on.
+    /// When the keys were negotiated.
     pub since: Option<Moment>,
-    /// The line of the password file that has their password, counted from 1.
+    /// The line of the password file from which the keys were derived, counted from 1.
     pub password_line: Option<u8>,
     /// Why the last handshake failed.
     pub failure: Option<Failure>,
 }
 
-/// Shakes hands with all peers. After each call carry out what [`Engine::take_outputs`] gives, and call [`Engine::tick`] when it is
-/// [due](Engine::due).
+/// Performs the handshakes with all peers. After each method call, execute the actions from [`Engine::take_outputs`]. Call
+/// [`Engine::tick`] when it is [due](Engine::due).
 pub struct Engine {
     pub(crate) config: Config,
     pub(crate) random: Generator,
     pub(crate) peers: BTreeMap<NodeId, Peer>,
-    /// The keys of first contacts.
+    /// Each peer's static key, pinned at first contact.
     pub(crate) pins: BTreeMap<NodeId, PublicKey>,
-    /// Whose handshakes and sessions have which id. Old ones are removed now and then.
+    /// The peer that each handshake or session id belongs to. Stale ids are removed occasionally.
     pub(crate) ids: BTreeMap<u64, NodeId>,
     pub(crate) half_open: HalfOpen,
     pub(crate) cookies: Cookies,
     pub(crate) guesses: Guesses,
-    /// Datagrams that leave at a certain moment.
+    /// Datagrams to send later, each with its send time.
     pub(crate) delayed: Vec<(Moment, SocketAddr, Vec<u8>)>,
     pub(crate) outputs: Vec<Output>,
     pub(crate) counters: Counters,
-    /// When handshakes may begin again.
+    /// The earliest time at which the next batch of handshakes may start.
     next_calls: Moment,
 }
 
 impl Engine {
-    /// An engine without peers. `pins` are the keys that [`Output::Pin`] has named so far. The seed has to be random, and
-    /// must never be used twice.
+    /// Creates an engine without peers. `pins` are the keys saved from earlier [`Output::Pin`] outputs. The seed must be random
+    /// and must never be reused.
     pub fn new(config: Config, pins: BTreeMap<NodeId, PublicKey>, seed: [u8; 32], now: Moment) -> Engine {
         let mut random = Generator::new(seed);
         Engine {
@@ -113,7 +113,7 @@ impl Engine {
         }
     }
 
-    /// Takes over what the cluster says of a peer; None if it has gone.
+    /// Adds or updates a peer, or removes it if `config` is `None`.
     pub fn set_peer(&mut self, id: NodeId, config: Option<PeerConfig>, now: Moment) {
         let Some(config) = config.filter(|_| id != self.config.node) else {
             if self.peers.remove(&id).is_some() {
@@ -134,47 +134,46 @@ impl Engine {
         self.advance(id, now);
     }
 
-    /// Takes the passwords of a file that has changed, and agrees on new keys with the peers whose keys are not from its first
-    /// password. Keys from a password that is gone are forgotten after 5 s, in which there may be new ones.
+    /// Replaces the passwords, and rekeys with each peer whose keys do not come from the first password. Keys from a removed
+    /// password are discarded after 5 s, which leaves time to rekey.
     pub fn set_passwords(&mut self, passwords: PasswordKeys, now: Moment) {
         self.config.passwords = passwords;
         let passwords = &self.config.passwords;
         for peer in self.peers.values_mut() {
-            // Its results are about other passwords.
+            // Restart a running password test, because its results apply to the old passwords.
             peer.trial = peer.trial.as_ref().map(|_| Trial::new(passwords.lines()));
             peer.follow(passwords, now);
         }
         self.advance_all(now);
     }
 
-    /// Agrees on new keys with a peer: the present ones have sealed almost as many packets as they may (2^32).
+    /// Rekeys with a peer because the current keys have almost reached their limit of 2^32 packets.
     pub fn renew(&mut self, id: &NodeId, now: Moment) {
         if let Some(peer) = self.peers.get_mut(id) {
             peer.renew(now);
         }
     }
 
-    /// Agrees on new keys with a peer from which no packets arrive. Unlike [`Engine::renew`], this does not wait until
-    /// the peer has confirmed the current keys, which it may have lost.
+    /// Rekeys with a peer from which no packets arrive. Unlike [`Engine::renew`], this does not wait until the peer has
+    /// confirmed the current keys, which it may have lost.
     pub fn recover(&mut self, id: &NodeId, now: Moment) {
         if let Some(peer) = self.peers.get_mut(id) {
             peer.recover(now);
         }
     }
 
-    /// Repeats unanswered calls soon, because a new route to their peers may exist.
+    /// Retransmits unanswered handshakes soon, because a new route to their peers may exist.
     pub fn hurry(&mut self, now: Moment) {
         self.peers.values_mut().filter_map(|peer| peer.dial.as_mut()).for_each(|dial| dial.hurry(now));
     }
 
-    /// Forgets the key of a peer's first contact: the next one is taken for its own.
+    /// Removes a peer's pinned key and rekeys, so that the next key that the peer presents can be pinned.
     pub fn forget(&mut self, id: &NodeId, now: Moment) {
         self.pins.remove(id);
         self.renew(id, now);
     }
 
-    /// Takes in a datagram that begins with [`FIRST_BYTE`](crate::FIRST_BYTE). `from` must not be an IPv4 address that is mapped
-    /// into IPv6.
+    /// Handles a datagram that starts with [`FIRST_BYTE`](crate::FIRST_BYTE). `from` must not be an IPv4-mapped IPv6 address.
     pub fn receive(&mut self, from: SocketAddr, datagram: &[u8], now: Moment) {
         let Some((id, packet)) = packet::decode(datagram) else {
             self.counters.malformed += 1;
@@ -202,7 +201,7 @@ impl Engine {
         }
     }
 
-    /// The protection of this revision is in place in the whole data path.
+    /// Notifies the engine that the whole data path has applied this revision of the peer's [`Protection`].
     pub fn applied(&mut self, id: &NodeId, revision: u64, now: Moment) {
         let Some(peer) = self.peers.get_mut(id) else { return };
         peer.applied(revision);
@@ -213,7 +212,7 @@ impl Engine {
         self.advance(*id, now);
     }
 
-    /// Does what is due.
+    /// Runs the timers that are due.
     pub fn tick(&mut self, now: Moment) {
         let due = self.delayed.extract_if(.., |(at, ..)| *at <= now);
         self.outputs.extend(due.map(|(_, to, datagram)| Output::Send(to, datagram)));
@@ -226,7 +225,7 @@ impl Engine {
         }
     }
 
-    /// When [`Engine::tick`] is due.
+    /// Returns when [`Engine::tick`] must be called next.
     pub fn due(&self, now: Moment) -> Option<Moment> {
         let delayed = self.delayed.iter().map(|(at, ..)| *at).min();
         let of_peer = |peer: &Peer| {
@@ -241,17 +240,17 @@ impl Engine {
         [delayed, self.half_open.due(), peers].into_iter().flatten().min()
     }
 
-    /// Takes out what the engine wants done.
+    /// Takes the pending actions.
     pub fn take_outputs(&mut self) -> Vec<Output> {
         std::mem::take(&mut self.outputs)
     }
 
-    /// What the data path between this node and a peer has to do.
+    /// Returns the encryption settings that the data path must apply for a peer.
     pub fn protection(&self, id: &NodeId) -> Protection {
         self.peers.get(id).map(Peer::protection).unwrap_or_default()
     }
 
-    /// Tests all passwords with all peers. The keys in use stay.
+    /// Starts a test of every password with every peer. The keys in use do not change.
     pub fn test_passwords(&mut self) {
         let lines = self.config.passwords.lines();
         for peer in self.peers.values_mut() {
@@ -259,13 +258,13 @@ impl Engine {
         }
     }
 
-    /// What the last test found; None while it goes on.
+    /// Returns the results of the last password test, or `None` while the test is running.
     pub fn password_test(&self) -> Option<Vec<TrialReport>> {
         let trials = self.peers.iter().filter_map(|(id, peer)| Some((id, peer.trial.as_ref()?)));
         trials.map(|(id, trial)| trial.report(*id)).collect()
     }
 
-    /// What people want to know of each peer.
+    /// Returns the encryption status of each peer.
     pub fn report(&self) -> impl Iterator<Item = PeerReport> {
         self.peers.iter().map(|(id, peer)| {
             let keys = peer.protection().send;
@@ -280,18 +279,18 @@ impl Engine {
         })
     }
 
-    /// What came in since the beginning.
+    /// Returns the handshake statistics.
     pub fn counters(&self) -> Counters {
         self.counters
     }
 
-    /// Whether an address is one of a peer.
+    /// Returns true if the address belongs to a known peer.
     pub(crate) fn is_peer(&self, from: IpAddr) -> bool {
         let is_from = |peer: &Peer| peer.address().is_some_and(|address| address.ip() == from);
         self.peers.values().any(is_from)
     }
 
-    /// A number for keys that no session has.
+    /// Returns a random Security Parameter Index (SPI) that no session uses.
     pub(crate) fn new_spi(&mut self) -> u32 {
         loop {
             let spi = u32::from_le_bytes(random::array(&mut self.random));
@@ -302,7 +301,7 @@ impl Engine {
         }
     }
 
-    /// When a session that begins now needs new keys.
+    /// Returns when a session that starts now must be rekeyed.
     pub(crate) fn renewal(&mut self, now: Moment) -> Moment {
         let spread = random::number(&mut self.random) % (HOUR / 5).as_secs();
         now + HOUR * 9 / 10 + Duration::from_secs(spread)
@@ -313,7 +312,7 @@ impl Engine {
         peers.into_iter().for_each(|peer| self.advance(peer, now));
     }
 
-    /// Does what is due with a peer.
+    /// Runs one peer's timers, and queues its pending datagrams and data path changes.
     fn advance(&mut self, id: NodeId, now: Moment) {
         let Some(peer) = self.peers.get_mut(&id) else { return };
         if let Some(dial) = &peer.dial {
@@ -338,7 +337,7 @@ impl Engine {
         self.outputs.extend(datagrams.into_iter().map(|(to, datagram)| Output::Send(to, datagram)));
     }
 
-    /// Begins some of the handshakes that are due.
+    /// Starts the next batch of handshakes that are due.
     fn begin_calls(&mut self, now: Moment) {
         if now < self.next_calls {
             return;

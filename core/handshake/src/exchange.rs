@@ -1,12 +1,13 @@
-//! The cryptography of a handshake: Noise `XXpsk3` (noiseprotocol.org, revision 34) with the result of SPAKE2 over the
-//! password as its psk.
+//! The cryptography of a handshake: Noise `XXpsk3` (noiseprotocol.org, revision 34). The pre-shared key (psk) is the result of
+//! a SPAKE2 exchange over the password.
 //!
-//! 1. The caller sends `e` and its share of SPAKE2.
-//! 2. The one that answers sends `e, ee, s, es` and its own share. Both have the psk now, if their passwords are the same.
-//! 3. The caller sends `s, se, psk` and a payload. It is proven.
-//! 4. The other one sends a payload on the new [`Channel`]. Now it is proven, too.
+//! 1. The initiator ([`Caller`]) sends `e` and its SPAKE2 share.
+//! 2. The responder ([`Answerer`]) sends `e, ee, s, es` and its own share. If the passwords match, both sides now have the same
+//!    psk.
+//! 3. The initiator sends `s, se, psk` and a payload. This authenticates the initiator.
+//! 4. The responder sends a payload on the new [`Channel`]. This authenticates the responder.
 //!
-//! Nothing in these messages lets anybody guess a password offline: each guess takes a handshake.
+//! These messages do not allow offline password guessing: each guess needs a handshake.
 
 use ring::hkdf;
 use snow::params::{CipherChoice, DHChoice, HashChoice};
@@ -27,10 +28,10 @@ pub(crate) const MESSAGE_2: usize = 129;
 const PATTERN: &str = "Noise_XXpsk3_25519_ChaChaPoly_SHA256";
 /// The message that mixes in the psk.
 const PSK_MESSAGE: usize = 3;
-/// The most bytes that a message has besides its payload: two keys and two tags.
+/// Maximum size of a message without its payload, in bytes: two keys and two tags.
 const OVERHEAD: usize = 96;
 
-/// A message is damaged, or its sender has another password.
+/// The error for a message that is corrupt, or whose sender has a different password.
 #[derive(Debug)]
 pub(crate) struct Invalid;
 
@@ -52,27 +53,27 @@ impl From<ring::error::Unspecified> for Invalid {
     }
 }
 
-/// What a node brings into a handshake.
+/// The static key, cluster id and password with which a node authenticates.
 pub(crate) struct Credentials<'a> {
     pub(crate) identity: &'a Identity,
     pub(crate) cluster: &'a ClusterId,
     pub(crate) password: &'a PasswordKey,
 }
 
-/// The side that calls.
+/// The initiator's side of a handshake.
 pub(crate) struct Caller {
     noise: HandshakeState,
-    /// None once message 2 was read.
+    /// `None` after message 2 was read.
     spake2: Option<Spake2<Ed25519Group>>,
 }
 
-/// The side that answers, with message 2 sent.
+/// The responder's side of a handshake, after it has created message 2.
 pub(crate) struct Answerer {
     noise: HandshakeState,
 }
 
 impl Caller {
-    /// Begins a handshake. Returns message 1.
+    /// Starts a handshake. Returns the initiator's state and message 1.
     pub(crate) fn new(with: &Credentials<'_>, random: &mut dyn Source) -> Result<(Caller, Vec<u8>), Invalid> {
         let mut noise = noise(with, Side::Caller, random)?;
         let (spake2, share) = spake2(with, Side::Caller, random);
@@ -80,8 +81,8 @@ impl Caller {
         Ok((Caller { noise, spake2: Some(spake2) }, message))
     }
 
-    /// Reads message 2. Returns the public key of the one that answers, which has not yet proven that it knows the
-    /// password. An error ends the handshake if [`Caller::is_over`] then; otherwise another message 2 may still come.
+    /// Reads message 2 and returns the responder's public key. The responder has not yet proven that it knows the password.
+    /// After an error, the handshake has failed if [`Caller::is_over`] is true; otherwise a valid message 2 may still arrive.
     pub(crate) fn read(&mut self, message: &[u8]) -> Result<PublicKey, Invalid> {
         let share = read(&mut self.noise, message)?;
         let key = Zeroizing::new(self.spake2.take().ok_or(Invalid)?.finish(&share)?);
@@ -89,12 +90,12 @@ impl Caller {
         public_key(&self.noise)
     }
 
-    /// Whether message 2 was read, or never will be.
+    /// Returns true if no further message 2 can be read.
     pub(crate) fn is_over(&self) -> bool {
         self.spake2.is_none()
     }
 
-    /// Returns message 3 with a payload.
+    /// Returns the established channel, and message 3 with the given payload.
     pub(crate) fn finish(mut self, payload: &[u8]) -> Result<(Channel, Vec<u8>), Invalid> {
         let message = write(&mut self.noise, payload)?;
         Ok((Channel::new(self.noise)?, message))
@@ -116,21 +117,21 @@ impl Answerer {
         Ok((Answerer { noise }, answer))
     }
 
-    /// Reads message 3, which proves that the caller knows the password. Returns its payload.
+    /// Reads message 3, which proves that the initiator knows the password. Returns the established channel and the payload.
     pub(crate) fn finish(mut self, message: &[u8]) -> Result<(Channel, Zeroizing<Vec<u8>>), Invalid> {
         let payload = read(&mut self.noise, message)?;
         Ok((Channel::new(self.noise)?, payload))
     }
 }
 
-/// What both sides have after a handshake: a way for short sealed messages, and a secret that no other handshake has.
+/// The result of a handshake: an encrypted channel for short messages, and a handshake hash that is unique to the session.
 pub(crate) struct Channel {
     transport: StatelessTransportState,
     hash: [u8; 32],
     peer: PublicKey,
     /// The counter of the next message to the peer.
     next: u64,
-    /// The least counter that the peer has not used yet.
+    /// The lowest counter that is still accepted from the peer.
     expected: u64,
 }
 
@@ -141,12 +142,12 @@ impl Channel {
         Ok(Channel { transport: noise.into_stateless_transport_mode()?, hash, peer, next: 0, expected: 0 })
     }
 
-    /// The peer's public key.
+    /// Returns the peer's public key.
     pub(crate) fn peer(&self) -> PublicKey {
         self.peer
     }
 
-    /// Seals a message. Returns it with its counter.
+    /// Encrypts a message. Returns its counter and the ciphertext.
     pub(crate) fn seal(&mut self, payload: &[u8]) -> Result<(u64, Vec<u8>), Invalid> {
         let counter = self.next;
         let mut message = vec![0; payload.len() + OVERHEAD];
@@ -156,7 +157,7 @@ impl Channel {
         Ok((counter, message))
     }
 
-    /// Opens a message. One that is older than another one that was opened is refused, and so is a repeated one.
+    /// Decrypts a message. Rejects replays, and messages older than the last one accepted.
     pub(crate) fn open(&mut self, counter: u64, message: &[u8]) -> Result<Zeroizing<Vec<u8>>, Invalid> {
         if counter < self.expected {
             return Err(Invalid);
@@ -168,7 +169,7 @@ impl Channel {
         Ok(payload)
     }
 
-    /// Derives a key of the data path, and a part of its nonces, from the receiver's seed.
+    /// Derives a 32-byte data path key and a 4-byte nonce prefix from the receiver's seed.
     pub(crate) fn key(&self, seed: &[u8; 32], purpose: &str) -> Result<[u8; 36], Invalid> {
         key(&self.hash, seed, purpose)
     }
@@ -238,7 +239,7 @@ fn public_key(noise: &HandshakeState) -> Result<PublicKey, Invalid> {
     Ok(PublicKey::from_bytes(bytes.try_into().map_err(|_| Invalid)?))
 }
 
-/// The algorithms of `snow`, with an ephemeral key from our source.
+/// Provides `snow`'s default algorithms, but takes the ephemeral key from the engine's random generator.
 struct Resolver(Zeroizing<[u8; 32]>);
 
 impl CryptoResolver for Resolver {
@@ -259,7 +260,7 @@ impl CryptoResolver for Resolver {
     }
 }
 
-/// Gives one key, and no second one: it would be the same.
+/// A random source for `snow` that yields one ephemeral key. A second request fails, because it would repeat the key.
 struct Ephemeral(Option<Zeroizing<[u8; 32]>>);
 
 impl types::Random for Ephemeral {
@@ -275,7 +276,7 @@ mod tests {
     use super::*;
     use crate::password::PasswordFile;
 
-    /// The same byte for ever, another one for the scalar of SPAKE2, which takes 64.
+    /// A fake random source that repeats one byte: `scalar` for the 64-byte SPAKE2 scalar, and `ephemeral` for everything else.
     struct Fixed {
         ephemeral: u8,
         scalar: u8,
@@ -303,7 +304,7 @@ mod tests {
         bytes.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// The values are those of Python's `cryptography`, `spake2` and `noiseprotocol`.
+    /// The expected values come from Python's `cryptography`, `spake2` and `noiseprotocol` packages.
     #[test]
     fn every_step_gives_the_bytes_of_other_implementations() {
         let (cluster, password) = (cluster(), password("correct horse battery staple"));
@@ -390,7 +391,7 @@ mod tests {
         assert_eq!(*answerer.open(second, &two).unwrap(), [2]);
         assert!(answerer.open(second, &two).is_err(), "repeated");
         assert!(answerer.open(first, &one).is_err(), "old");
-        assert!(answerer.open(third + 1, &three).is_err(), "under another counter");
+        assert!(answerer.open(third + 1, &three).is_err(), "wrong counter");
         assert_eq!(*answerer.open(third, &three).unwrap(), [3]);
     }
 }

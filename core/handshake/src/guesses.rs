@@ -1,4 +1,5 @@
-//! Slows down those who guess passwords: each guess takes a handshake, and an address gets few of them.
+//! Rate limiting against password guessing. Each guess needs a handshake, and an address with many failures is allowed few
+//! handshakes.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -6,16 +7,16 @@ use std::time::Duration;
 
 use crate::Moment;
 
-/// Failures until an address has to wait.
+/// Number of failures after which an address is rate limited.
 const FREE: u32 = 20;
-/// How long it waits between two handshakes then.
+/// Minimum interval between two handshakes from a rate-limited address.
 const WAIT: Duration = Duration::from_secs(1);
-/// How long after its last failure an address is forgotten.
+/// How long an address is remembered after its last failure.
 const MEMORY: Duration = Duration::from_secs(600);
-/// Addresses that are remembered. Of more, those go whose last failure was first.
+/// Maximum number of remembered addresses. Beyond this, the address with the oldest last failure is evicted.
 const MOST: usize = 1024;
 
-/// The addresses that failed to prove that they know the password.
+/// The addresses that recently failed to authenticate.
 #[derive(Debug, Default)]
 pub(crate) struct Guesses(BTreeMap<IpAddr, Record>);
 
@@ -23,12 +24,12 @@ pub(crate) struct Guesses(BTreeMap<IpAddr, Record>);
 struct Record {
     failures: u32,
     last: Moment,
-    /// When the next handshake may begin.
+    /// The earliest time at which the next handshake from this address may start.
     next: Moment,
 }
 
 impl Guesses {
-    /// Counts a failure.
+    /// Records a failed authentication from an address.
     pub(crate) fn fail(&mut self, from: IpAddr, now: Moment) {
         let source = source(from);
         if self.0.len() >= MOST && !self.0.contains_key(&source) {
@@ -43,13 +44,14 @@ impl Guesses {
         record.last = now;
     }
 
-    /// Forgets an address that has proven that it knows a password. While that changes, nodes also try the next one with peers
-    /// that do not have it yet.
+    /// Clears the failures of an address that has authenticated. Legitimate nodes also fail during a password rotation, when
+    /// they try the new password on peers that do not have it yet.
     pub(crate) fn succeed(&mut self, from: IpAddr) {
         self.0.remove(&source(from));
     }
 
-    /// Whether a handshake from this address may begin now. If it may, the next one has to wait.
+    /// Returns true if a handshake from this address may start now. For a rate-limited address, this also starts the next
+    /// waiting period.
     pub(crate) fn may_try(&mut self, from: IpAddr, now: Moment) -> bool {
         let source = source(from);
         let Some(record) = self.0.get_mut(&source) else { return true };
@@ -68,7 +70,8 @@ impl Guesses {
     }
 }
 
-/// Whoever has an IPv6 address usually has its whole /64.
+/// Returns the key for rate limiting: an IPv4 address, or the /64 of an IPv6 address, because one host usually controls a whole
+/// /64.
 fn source(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V4(_) => address,

@@ -1,5 +1,5 @@
-//! Handshakes that others have begun, until they have proven that they know the password. They are few, and not for long,
-//! so that strangers cannot fill the memory.
+//! Incoming handshakes whose initiator has not authenticated yet. Their number and lifetime are limited, so that an attacker
+//! cannot exhaust memory.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -9,47 +9,49 @@ use crate::Moment;
 use crate::exchange::Answerer;
 use crate::password::PasswordKey;
 
-/// Handshakes at a time.
+/// Maximum number of half-open handshakes.
 const MOST: usize = 256;
-/// Those of one address that wait for message 3: several nodes may stand behind one.
+/// Maximum number of handshakes from one IP address that wait for message 3. Several nodes may share an address behind NAT.
 const MOST_OF_ONE: usize = 16;
-/// How many there may be, and how many of one address that wait for message 3, until also peers have to return a cookie: a
-/// stranger can send with a peer's address, but not receive.
+/// Thresholds from which known peers must also return a cookie: the total number of handshakes, and the number from one address
+/// that wait for message 3. An attacker can spoof a peer's address, but cannot receive the cookie.
 const BUSY: usize = 32;
 const BUSY_OF_ONE: usize = 4;
-/// How long each is kept.
+/// How long a half-open handshake is kept.
 pub(crate) const LIFETIME: Duration = Duration::from_secs(5);
 
-/// Where a handshake comes from: the address, and the id that the caller has drawn.
+/// Identifies an incoming handshake by its source address and the id that the initiator chose.
 pub(crate) type Key = (SocketAddr, u64);
 
-/// These handshakes.
+/// The table of half-open incoming handshakes.
 #[derive(Default)]
 pub(crate) struct HalfOpen(BTreeMap<Key, Entry>);
 
-/// One of them.
+/// One half-open incoming handshake.
 pub(crate) struct Entry {
     pub(crate) since: Moment,
-    /// Whether it comes from a peer's address.
+    /// True if the source address belongs to a known peer.
     pub(crate) is_peer: bool,
-    /// Message 1. A repeated one gets the same answer.
+    /// Message 1, kept so that a retransmission gets the same answer.
     pub(crate) call: Vec<u8>,
     pub(crate) state: State,
 }
 
-/// How far one is.
+/// The progress of an incoming handshake.
 pub(crate) enum State {
-    /// Message 2 is sent.
+    /// Message 2 was sent.
     Answered {
         answerer: Box<Answerer>,
         /// Message 2 as a datagram.
         datagram: Vec<u8>,
-        /// The password that it needs. The line of the file that has it may change until message 3 comes.
+        /// The key of the password in use. The line number is not stored, because the password file may change before message 3
+        /// arrives.
         password: PasswordKey,
-        /// The caller says that it only tests its passwords.
+        /// True if the initiator says that it is only testing its passwords.
         is_trial: bool,
     },
-    /// It has ended with this datagram: a refusal, or message 4 of a trial. A repeated message 3 gets the same.
+    /// The handshake ended with this datagram: a refusal, or message 4 of a password test. A retransmitted message 3 gets the
+    /// same datagram.
     Done(Vec<u8>),
 }
 
@@ -67,34 +69,34 @@ impl HalfOpen {
         self.0.insert(key, entry);
     }
 
-    /// Takes one out to go on with it.
     pub(crate) fn remove(&mut self, key: &Key) -> Option<Entry> {
         self.0.remove(key)
     }
 
-    /// Whether also a peer has to return a cookie first.
+    /// Returns true if so many handshakes are in progress that even a known peer must return a cookie first.
     pub(crate) fn is_busy(&self, from: IpAddr) -> bool {
         self.0.len() >= BUSY || self.of(from) >= BUSY_OF_ONE
     }
 
-    /// How many of an address wait for message 3. Those that have ended do not count: a peer that tests its passwords ends many
-    /// within seconds.
+    /// Counts the handshakes from an address that wait for message 3. Finished handshakes do not count, because a peer that
+    /// tests its passwords finishes many within seconds.
     fn of(&self, from: IpAddr) -> usize {
         let waits = |entry: &Entry| matches!(entry.state, State::Answered { .. });
         self.0.iter().filter(|((address, _), entry)| address.ip() == from && waits(entry)).count()
     }
 
-    /// Forgets the old ones.
+    /// Removes the expired handshakes.
     pub(crate) fn expire(&mut self, now: Moment) {
         self.0.retain(|_, entry| now < entry.since + LIFETIME);
     }
 
-    /// When the next one is forgotten.
+    /// Returns when the next handshake expires.
     pub(crate) fn due(&self) -> Option<Moment> {
         self.0.values().map(|entry| entry.since + LIFETIME).min()
     }
 
-    /// Whether there is room for one more of this address. A peer takes the place of the oldest stranger.
+    /// Returns true if another handshake from this address fits. If the table is full, a known peer evicts the oldest handshake
+    /// from an unknown address.
     pub(crate) fn make_room(&mut self, from: IpAddr, is_peer: bool) -> bool {
         if self.of(from) >= MOST_OF_ONE {
             return false;
@@ -135,7 +137,7 @@ mod tests {
         assert_eq!((0..10_000).filter(|host| fill(&mut table, *host, false)).count(), MOST);
         assert!(fill(&mut table, 20_000, true));
         assert_eq!(table.0.len(), MOST);
-        assert!(table.0.keys().all(|(_, id)| *id != 0), "the oldest has gone");
+        assert!(table.0.keys().all(|(_, id)| *id != 0), "the oldest handshake was evicted");
         table.expire(Moment::from_millis(20_000) + LIFETIME);
         assert_eq!(table.0.len(), 0);
     }
@@ -158,7 +160,7 @@ mod tests {
         let mut table = HalfOpen::default();
         let from: SocketAddr = "192.0.2.1:8473".parse().unwrap();
         let entry = |state| Entry { since: Moment::ZERO, is_peer: true, call: Vec::new(), state };
-        // One that has ended keeps no other out.
+        // Finished handshakes do not count toward the limit per address.
         let ended = BUSY as u64 - 1 - MOST_OF_ONE as u64;
         for id in 0..ended {
             assert!(table.make_room(from.ip(), true) && !table.is_busy(from.ip()));

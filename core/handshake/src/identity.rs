@@ -1,4 +1,4 @@
-//! The static key of a node, by which the others recognize it.
+//! A node's static key pair, which identifies it to other nodes.
 
 use std::fmt;
 
@@ -6,8 +6,8 @@ use curve25519_dalek::MontgomeryPoint;
 use tartan_model::PublicKey;
 use zeroize::Zeroizing;
 
-/// The static key of a node (X25519, RFC 7748). It is made once, of 32 random bytes, and kept on disk. It is wiped when it is
-/// dropped, and its private half is never printed.
+/// A node's static key pair (X25519, RFC 7748). It is generated once from 32 random bytes and stored on disk. The private key
+/// is zeroed on drop and never printed.
 #[derive(Clone)]
 pub struct Identity {
     private: Zeroizing<[u8; 32]>,
@@ -15,13 +15,13 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Takes the private half.
+    /// Creates the key pair from its private key.
     pub fn new(private: [u8; 32]) -> Identity {
         let public = MontgomeryPoint::mul_base_clamped(private).to_bytes();
         Identity { private: Zeroizing::new(private), public: PublicKey::from_bytes(public) }
     }
 
-    /// The public half, which the node publishes.
+    /// Returns the public key, which the node publishes.
     pub fn public(&self) -> PublicKey {
         self.public
     }

@@ -1,7 +1,8 @@
-//! Handshakes that others have begun.
+//! Handling of incoming handshakes, in which this node is the responder.
 //!
-//! A peer is answered at once, unless there are many of them; others only after they have returned a cookie, and only where
-//! nodes may have addresses that the cluster does not know. What a stranger gets is shorter than what it has sent.
+//! A known peer is answered immediately, unless many handshakes are in progress. An unknown address must first return a cookie,
+//! and is answered only if the configuration accepts unknown addresses. Replies to unverified addresses are shorter than the
+//! request, which prevents amplification.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -33,8 +34,8 @@ impl Engine {
             self.counters.strangers += 1;
             return;
         }
-        // An id that is in use: a message that comes late, again, or by a second route. A second answer would not match the
-        // caller's proof, which would then count as a wrong password.
+        // If the id is already in use, the message is late, duplicated, or arrived by a second route. A second answer would not
+        // match the initiator's proof, which would then count as a wrong password.
         if self.ids.contains_key(&id) || self.half_open.has_id(id) || self.calls_first(from, call, now) {
             return;
         }
@@ -67,7 +68,7 @@ impl Engine {
             return;
         };
         let datagram = Packet::Answer(&message).encode(id);
-        // SPAKE2 may take another time for another password. Sent at a whole millisecond, the answer does not show that.
+        // The duration of SPAKE2 may depend on the password. Sending the answer on a millisecond boundary hides this timing.
         let at = Moment::from_millis(now.as_millis() as u64 + 2);
         self.delayed.push((at, from, datagram.clone()));
         let password = credentials.password.clone();
@@ -76,7 +77,8 @@ impl Engine {
         self.half_open.insert(key, Entry { since: now, is_peer, call: call.noise.to_vec(), state });
     }
 
-    /// Whether the caller is a peer that this node is calling itself. The one with the smaller id goes on.
+    /// Returns true if this node's own handshake to the same peer takes precedence over the incoming one. The node with the
+    /// smaller id continues.
     fn calls_first(&mut self, from: SocketAddr, call: &Call<'_>, now: Moment) -> bool {
         let greater = self.peers.range_mut(self.config.node..).map(|(_, peer)| peer);
         let callers = greater.filter(|peer| !call.is_trial && peer.address() == Some(from));
@@ -85,11 +87,11 @@ impl Engine {
         first.map(|dial| dial.hurry(now)).is_some()
     }
 
-    /// Reads message 3. Returns whether anything waits for it.
+    /// Handles message 3. Returns false if it belongs to no known handshake.
     pub(crate) fn accept(&mut self, from: SocketAddr, id: u64, message: &[u8], now: Moment) -> bool {
         let key = (from, id);
         let Some(entry) = self.half_open.remove(&key) else {
-            // Message 4 was lost, or waits for the data path.
+            // A retransmission: message 4 was lost, or is held back until the data path has the keys.
             let peer = self.ids.get(&id).and_then(|peer| self.peers.get(peer));
             let Some(peer) = peer.filter(|peer| peer.has(id)) else { return false };
             if let Some((_, datagram)) = peer.confirmation(id) {
@@ -103,7 +105,8 @@ impl Engine {
                     Ok(Some(confirmation)) => confirmation,
                     Ok(None) => return true,
                     Err(refusal) => {
-                        // A peer that only tests its passwords has the keys, and its kernel uses them also without an agent.
+                        // Do not question the session after a password test. The peer still has the keys, and its kernel uses
+                        // them even if its agent stops and cannot answer.
                         if refusal == Refusal::Password && !is_trial {
                             self.doubt(from.ip(), now);
                         }
@@ -118,14 +121,15 @@ impl Engine {
         true
     }
 
-    /// A caller has another password: asks the peers at its address whether they still have their keys.
+    /// Asks the peers at an address whether they still have their keys, after a handshake from that address used a wrong
+    /// password.
     fn doubt(&mut self, from: IpAddr, now: Moment) {
         let is_from = |peer: &&mut Peer| peer.address().is_some_and(|address| address.ip() == from);
         self.peers.values_mut().filter(is_from).for_each(|peer| peer.doubt(now));
     }
 
-    /// Decides on a caller by its message 3. Returns message 4 as a datagram if it was a trial; otherwise that is sent when the
-    /// keys are in place.
+    /// Authenticates the initiator by its message 3. For a password test, returns message 4 as a datagram. Otherwise message 4
+    /// is sent later, once the data path has the keys.
     fn judge(
         &mut self,
         (from, id): Key,
@@ -140,9 +144,9 @@ impl Engine {
             self.guesses.fail(from.ip(), now);
             return Err(Refusal::Password);
         };
-        // The password file may be another one since message 2.
+        // The password file may have changed since message 2.
         let line = self.config.passwords.line_of(&password).ok_or(Refusal::Line)?;
-        // Everybody knows the value that stands for node keys, so proving it must not lift the limit on guesses.
+        // With node key authentication, the password is a public constant. Knowing it must not lift the rate limit.
         if !self.config.passwords.are_public() {
             self.guesses.succeed(from.ip());
         }
@@ -163,7 +167,8 @@ impl Engine {
         if offer.is_trial {
             return confirm().map(Some);
         }
-        // Both have called. The one with the smaller id goes on, or has finished already.
+        // If both sides started a handshake, only the one from the node with the smaller id continues. It may already have
+        // finished.
         let is_proven = peer.dial.as_ref().is_some_and(|dial| dial.is_proven());
         let has_newer = peer.main.as_ref().is_some_and(|main| main.since > since);
         if (is_proven && self.config.node < node) || has_newer {

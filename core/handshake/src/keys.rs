@@ -5,34 +5,34 @@ use std::fmt;
 use tartan_model::{Cipher, NodeId};
 use zeroize::Zeroize;
 
-/// By how many packets the sleeve may receive them out of order.
+/// The anti-replay window of the sleeve (the userspace UDP tunnel), in packets.
 pub const SLEEVE_WINDOW: u16 = 8192;
-/// By how many packets ESP may receive them out of order: the most that the kernel allows (`XFRMA_REPLAY_ESN_MAX`).
+/// The anti-replay window of ESP, in packets. This is the kernel's maximum (`XFRMA_REPLAY_ESN_MAX`).
 pub const ESP_WINDOW: u16 = 4096;
 
 /// The keys between this node and a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerKeys {
-    /// For packets to the peer.
+    /// The keys for packets to the peer.
     pub send: DirectionKeys,
-    /// For packets from the peer.
+    /// The keys for packets from the peer.
     pub receive: DirectionKeys,
-    /// The peer.
     pub peer: NodeId,
-    /// The public half of the peer's static key.
+    /// The peer's static public key.
     pub fingerprint: [u8; 32],
-    /// The line of this node's password file, counted from 1, that had the password.
+    /// The line of this node's password file that the handshake used, counted from 1.
     pub password_line: u8,
 }
 
-/// The keys for one direction. They are wiped when they are dropped, and never printed.
+/// The keys for one direction. They are zeroed on drop and never printed.
 #[derive(Clone, PartialEq, Eq)]
 pub struct DirectionKeys {
-    /// The number by which the receiver finds the keys, drawn by it. It is above 255 (RFC 4303, section 2.1).
+    /// The Security Parameter Index, which the receiver chooses and uses to look up the keys. It is above 255 (RFC 4303,
+    /// section 2.1).
     pub spi: u32,
-    /// Of the sleeve: 32 bytes of key, and 4 that its nonces begin with.
+    /// Key material for the sleeve tunnel: a 32-byte key and a 4-byte nonce prefix.
     pub sleeve: [u8; 36],
-    /// Of ESP: 32 bytes of key and 4 of salt (RFC 4106, section 8.1).
+    /// Key material for ESP: a 32-byte key and a 4-byte salt (RFC 4106, section 8.1).
     pub esp: [u8; 36],
 }
 
@@ -49,38 +49,37 @@ impl fmt::Debug for DirectionKeys {
     }
 }
 
-/// Keys, and what two nodes can do with them.
+/// The keys and parameters that two nodes negotiated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Agreement {
-    /// The keys.
     pub keys: PeerKeys,
-    /// The cipher of the sleeve.
+    /// The cipher of the sleeve tunnel.
     pub cipher: Cipher,
-    /// By how many packets the peer's sleeve may receive them out of order.
+    /// The anti-replay window of the peer's sleeve tunnel, in packets.
     pub sleeve_window: u16,
-    /// The same of the peer's ESP. None if either kernel has no ESP.
+    /// The peer's ESP anti-replay window, in packets. `None` if either kernel lacks ESP.
     pub esp_window: Option<u16>,
 }
 
-/// Ciphers that a node accepts for the sleeve.
+/// The set of ciphers that a node accepts for the sleeve tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ciphers(u8);
 
 impl Ciphers {
-    /// Only this one, because the configuration says so.
+    /// Returns a set with only the given cipher, for a configuration that names one.
     pub fn only(cipher: Cipher) -> Ciphers {
         Ciphers(bit(cipher))
     }
 
-    /// Those that are fast on this machine, and secretbox for peers that are told to use it. Without instructions for AES
-    /// in the processor, AES is slow.
+    /// Returns the ciphers that are fast on this machine, plus secretbox for peers that are configured to use it. AES is left
+    /// out if the CPU has no AES instructions.
     pub fn automatic(has_aes_instructions: bool) -> Ciphers {
         let is_slow = |cipher: &Cipher| *cipher == Cipher::Aes256Gcm && !has_aes_instructions;
         let ciphers = Cipher::ALL.into_iter().filter(|cipher| !is_slow(cipher));
         Ciphers(ciphers.map(bit).fold(0, |all, one| all | one))
     }
 
-    /// The best cipher that both sides accept.
+    /// Returns the best cipher that both sides accept.
     pub(crate) fn common(self, other: Ciphers) -> Option<Cipher> {
         Cipher::ALL.into_iter().find(|cipher| self.0 & other.0 & bit(*cipher) != 0)
     }
@@ -94,7 +93,7 @@ impl Ciphers {
     }
 }
 
-/// The bit that stands for a cipher in a message.
+/// Returns the bit that represents a cipher on the wire.
 fn bit(cipher: Cipher) -> u8 {
     match cipher {
         Cipher::Aes256Gcm => 1,

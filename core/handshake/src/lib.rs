@@ -1,16 +1,17 @@
 //! Handshakes between nodes that have the same password, or that know each other's public keys. The crate does no I/O.
 //!
-//! [`Engine`] takes in datagrams, the time, and what the cluster says of peers. It gives back datagrams to send, and for
-//! each peer a [`Protection`]: the keys to seal packets with, and those to accept. It has no socket, no clock and no source
-//! of random numbers but its seed.
+//! [`Engine`] receives datagrams, the time and the configuration of peers. It returns datagrams to send, and a [`Protection`]
+//! for each peer: the keys for encrypting and decrypting packets. It has no socket and no clock, and derives all random numbers
+//! from its seed.
 //!
-//! - A password can only be guessed online: a guess takes a handshake, and an address gets one a second.
-//! - Each handshake gives new keys. The next one follows after an hour, or when the password file changes.
-//! - The password file has one line or two ([`PasswordFile`]), so that the password can change node by node.
-//! - Both sides agree on each step from plain packets to sealed ones and back, and from keys to keys, so that none is lost.
+//! - A password can only be guessed online. Each guess needs a handshake, and an address that keeps failing is limited to one
+//!   per second.
+//! - Each handshake produces new keys. Nodes rekey after an hour, or when the password file changes.
+//! - The password file ([`PasswordFile`]) has one or two lines, so that the password can be rotated one node at a time.
+//! - Both sides coordinate each step of enabling encryption, disabling it and rekeying, so that no packet is lost.
 //!
-//! The crate wipes the secrets that it holds. `snow` and `spake2` do not wipe theirs: the memory of a process that has
-//! shaken hands may contain keys of finished handshakes, and what was derived from the password.
+//! The crate zeroes the secrets that it holds, but `snow` and `spake2` do not zero theirs. Process memory may therefore contain
+//! keys of finished handshakes, and values derived from the password.
 
 mod config;
 mod cookie;
@@ -48,5 +49,5 @@ pub use password::{
 pub use peer::{PeerConfig, Protection};
 pub use trial::TrialReport;
 
-/// A moment: the time since a fixed one before everything else.
+/// A monotonic timestamp: the time since a fixed point in the past.
 pub type Moment = Duration;

@@ -1,4 +1,4 @@
-//! Handshakes that this node has begun: what comes back.
+//! Handling of the replies to handshakes that this node initiated.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,11 +14,11 @@ use crate::packet::{Cookie, Refusal};
 use crate::peer::Peer;
 use crate::session::Session;
 
-/// How long to leave the handshake to the peer if both have begun one.
+/// How long this node waits for the peer's handshake to finish if both sides started one.
 const TURN: Duration = Duration::from_secs(1);
 
 impl Engine {
-    /// Reads message 2. Returns whether anything waits for it.
+    /// Handles message 2. Returns false if it belongs to no known handshake.
     pub(crate) fn prove(&mut self, id: u64, message: &[u8], now: Moment) -> bool {
         let Some((node, is_trial)) = self.dial_of(id).map(|(node, dial)| (node, dial.is_trial)) else {
             return false;
@@ -33,7 +33,7 @@ impl Engine {
             if key == own {
                 return Err(Failure::OtherNode);
             }
-            // Whoever is called gets a guess at the password with message 3: a stranger does not get that far.
+            // Message 3 lets the responder test one password guess, so send it only if the responder's key is trusted.
             if config.trusts(key, published, pinned) { Ok(()) } else { Err(Failure::IdentityChanged) }
         };
         if let Some(dial) = dial(peer, id)
@@ -44,7 +44,8 @@ impl Engine {
         true
     }
 
-    /// Reads message 4: the peer has proven that it knows the password, and has the keys in place.
+    /// Handles message 4, which shows that the peer knows the password and has installed the keys. Returns false if the message
+    /// is invalid or unexpected.
     pub(crate) fn finish(&mut self, from: SocketAddr, id: u64, message: &[u8], now: Moment) -> bool {
         let Some((node, _)) = self.dial_of(id) else { return false };
         let renew_at = self.renewal(now);
@@ -80,7 +81,7 @@ impl Engine {
         dial.map(|dial| dial.call(&self.config, cookie, now)).is_some()
     }
 
-    /// The peer has ended a handshake.
+    /// Handles a peer's refusal of a handshake. Returns false if the handshake is unknown.
     pub(crate) fn refused(&mut self, id: u64, refusal: Refusal, now: Moment) -> bool {
         let Some((node, is_trial)) = self.dial_of(id).map(|(node, dial)| (node, dial.is_trial)) else {
             return false;
@@ -92,14 +93,14 @@ impl Engine {
             Some(_) if is_password && is_trial => {
                 peer.trial.iter_mut().for_each(|trial| trial.finish(false));
             }
-            // The next pair of lines.
+            // Try the next pair of password lines.
             Some(_) if is_password && !peer.tries.is_empty() => peer.dial = None,
             Some(failure) => fail(peer, is_trial, failure, now),
         }
         true
     }
 
-    /// Counts a handshake, and pins the peer's key at its first contact.
+    /// Counts a completed handshake, and pins the peer's key if it is new.
     pub(crate) fn completed(&mut self, node: NodeId, key: PublicKey) {
         self.counters.completed += 1;
         if self.pins.insert(node, key) != Some(key) {
@@ -107,7 +108,7 @@ impl Engine {
         }
     }
 
-    /// The handshake with this id, if this node has begun it.
+    /// Returns the outgoing handshake with this id, and its peer.
     fn dial_of(&self, id: u64) -> Option<(NodeId, &Dial)> {
         let node = self.ids.get(&id)?;
         let peer = self.peers.get(node)?;

@@ -1,28 +1,28 @@
-//! The datagrams of handshakes as they are on the wire.
+//! The wire format of handshake datagrams.
 //!
 //! | byte | |
 //! |---|---|
 //! | 0 | [`FIRST_BYTE`] |
 //! | 1 | the version, 1 |
 //! | 2 | the type |
-//! | 3 to 10 | the id of the handshake, which the caller has drawn |
+//! | 3 to 10 | the id of the handshake, chosen at random by the initiator |
 //!
-//! What follows depends on the type. Numbers are big-endian.
+//! The rest of the datagram depends on the type. Numbers are big-endian.
 
 use crate::exchange::{MESSAGE_1, MESSAGE_2};
 
-/// The first byte of each datagram of a handshake. Frames of the sleeve, which share the port, never begin with it.
+/// The first byte of every handshake datagram. Frames of the sleeve tunnel, which uses the same port, never start with it.
 pub const FIRST_BYTE: u8 = 0xff;
 const VERSION: u8 = 1;
 const HEADER: usize = 11;
-/// The longest datagram that is read: message 3 with a payload of a later release.
+/// Maximum accepted datagram length. It leaves room for a later release to extend the payload of message 3.
 const LONGEST: usize = 1200;
-/// The bit of message 1's line that marks a trial.
+/// The flag in message 1's `line` byte that marks a password test.
 const TRIAL: u8 = 0x80;
 
 pub(crate) type Cookie = [u8; 32];
 
-/// A datagram without its id.
+/// A handshake datagram without its id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Packet<'a> {
     /// Message 1.
@@ -33,45 +33,45 @@ pub(crate) enum Packet<'a> {
     Proof(&'a [u8]),
     /// Message 4.
     Confirmation(&'a [u8]),
-    /// A sealed report with its counter.
+    /// An encrypted status report, with its counter.
     Report(u64, &'a [u8]),
-    /// The one that is called wants its message 1 again with this cookie.
+    /// The responder's request to send message 1 again with this cookie.
     Cookie(&'a Cookie),
-    /// The handshake ends.
+    /// The responder's rejection of the handshake.
     Refusal(Refusal),
 }
 
-/// Message 1, with what is said in clear.
+/// Message 1, including its unencrypted fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Call<'a> {
-    /// Whether the keys will not be used.
+    /// True if this is only a password test, whose keys will not be used.
     pub(crate) is_trial: bool,
-    /// The line of the other side's password file, counted from 1.
+    /// The line of the responder's password file to use, counted from 1.
     pub(crate) line: u8,
-    /// Zeros if the caller has none.
+    /// The cookie from the responder, or zeros if the initiator has none.
     pub(crate) cookie: &'a Cookie,
-    /// The caller's cluster.
+    /// The initiator's cluster id.
     pub(crate) cluster: &'a [u8],
-    /// Message 1 of Noise.
+    /// The first message of the Noise protocol.
     pub(crate) noise: &'a [u8],
 }
 
-/// Why a handshake ends. Nobody vouches for it: whoever sees the handshake can send it.
+/// The reason why a responder rejects a handshake. Refusals are not authenticated: anyone who sees the handshake can forge one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Refusal {
-    /// The password file has no such line.
+    /// The responder's password file does not have the requested line.
     Line,
-    /// The password is another one.
+    /// The passwords differ.
     Password,
-    /// The cluster is another one.
+    /// The cluster ids differ.
     Cluster,
-    /// The caller is not known as a node of the cluster.
+    /// The responder does not know the initiator as a node of the cluster.
     Node,
-    /// The caller has another static key than before.
+    /// The initiator's static key is not the expected one.
     Identity,
     /// There is no cipher that both sides accept.
     Cipher,
-    /// Another handshake between the two goes on.
+    /// Another handshake between the two nodes takes precedence.
     Crossed,
 }
 
@@ -100,7 +100,7 @@ impl Refusal {
 }
 
 impl Packet<'_> {
-    /// The datagram.
+    /// Encodes the packet as a datagram with the given handshake id.
     pub(crate) fn encode(&self, id: u64) -> Vec<u8> {
         let (counter, head, code);
         let (kind, parts): (u8, [&[u8]; 4]) = match self {
@@ -129,7 +129,7 @@ impl Packet<'_> {
     }
 }
 
-/// Reads a datagram. Anything may come in.
+/// Decodes an untrusted datagram. Returns the handshake id and the packet, or `None` if the datagram is malformed.
 pub(crate) fn decode(datagram: &[u8]) -> Option<(u64, Packet<'_>)> {
     let ([FIRST_BYTE, VERSION, kind], rest) = datagram.split_first_chunk()? else { return None };
     let (id, body) = rest.split_first_chunk()?;
@@ -183,13 +183,13 @@ mod tests {
             let datagram = packet.encode(0x0102_0304_0506_0708);
             assert_eq!(decode(&datagram), Some((0x0102_0304_0506_0708, packet)));
             for length in 0..datagram.len() {
-                // A cut one is refused here, or by its tag.
+                // A truncated datagram is rejected here, or later when its authentication tag is checked.
                 assert_ne!(decode(&datagram[..length]), Some((0x0102_0304_0506_0708, packet)));
             }
         }
     }
 
-    /// Otherwise an address that is not the caller's own would get more than was sent.
+    /// Longer replies would allow amplification attacks with a spoofed source address.
     #[test]
     fn answers_to_strangers_are_shorter_than_their_questions() {
         let call = Call { is_trial: false, line: 1, cookie: &[0; 32], cluster: b"x", noise: &[0; MESSAGE_1] };

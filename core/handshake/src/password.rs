@@ -1,4 +1,4 @@
-//! Passwords, the file that has them, and the keys that are derived from them.
+//! Passwords, the password file, and the keys derived from passwords.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,23 +8,23 @@ use ring::hkdf;
 use thiserror::Error;
 use zeroize::{Zeroize, Zeroizing};
 
-/// The longest password in bytes.
+/// Maximum password length in bytes.
 const LONGEST: usize = 1024;
-/// The third line of a file whose second line is the password that was replaced.
+/// The third line of the file during a rotation. It marks the second line as the previous password.
 const REPLACED: &str = "# The second line is the previous password: `tartan encryption rotate` removes it.";
-/// The characters of a generated password, each of 5 random bits, and how many stand together.
+/// Number of characters in a generated password (5 random bits each), and number of characters between hyphens.
 const GENERATED: usize = 28;
 const GROUP: usize = 7;
 
-/// A password. It is wiped when it is dropped, and never printed.
+/// A password. It is zeroed on drop and never printed.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Password(Zeroizing<String>);
 
 impl Password {
-    /// Random bytes that [`Password::generate`] needs.
+    /// Number of random bytes that [`Password::generate`] needs.
     pub const RANDOM_BYTES: usize = GENERATED;
 
-    /// Makes a password of 140 bits out of random bytes.
+    /// Generates a password with 140 bits of entropy from random bytes.
     pub fn generate(random: &[u8; Self::RANDOM_BYTES]) -> Password {
         let mut text = Zeroizing::new(String::with_capacity(GENERATED + GENERATED / GROUP));
         for (place, byte) in random.iter().enumerate() {
@@ -36,7 +36,7 @@ impl Password {
         Password(text)
     }
 
-    /// Its text, for the file and for the person who asked for it.
+    /// Returns the password in clear text, for writing the file or showing it to the user on request.
     pub fn text(&self) -> &str {
         &self.0
     }
@@ -48,7 +48,7 @@ impl fmt::Debug for Password {
     }
 }
 
-/// The passwords that a node accepts: one or two. It calls peers with the first.
+/// The one or two passwords that a node accepts. The node tries the first one first when it starts a handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PasswordFile {
     first: Password,
@@ -56,26 +56,26 @@ pub struct PasswordFile {
     replaced: bool,
 }
 
-/// Why a text is no password file.
+/// The reason why a password file is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum PasswordFileError {
-    /// The first line has nothing.
+    /// The first line is empty.
     #[error("the first line is empty: it must contain the password")]
     Empty,
     /// A line is too long.
     #[error("line {0} is longer than {LONGEST} bytes")]
     Long(usize),
-    /// There are bytes that no editor writes.
+    /// The file contains invalid UTF-8 or control characters.
     #[error("it is not text: write a binary key in hexadecimal or base64")]
     Binary,
-    /// There are more passwords than two.
+    /// The file has more than two passwords.
     #[error(
         "it has more than two lines: expected the current password and, during rotation, a second accepted one"
     )]
     Lines,
 }
 
-/// How far a change of the password is.
+/// The stage of a password rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rotation {
     /// There is one password.
@@ -87,18 +87,18 @@ pub enum Rotation {
 }
 
 impl PasswordFile {
-    /// The longest file in bytes.
+    /// Maximum file size in bytes.
     pub const MAX: usize = 4096;
 
-    /// A file with one password.
+    /// Creates a file with one password.
     pub fn new(password: Password) -> PasswordFile {
         PasswordFile { first: password, second: None, replaced: false }
     }
 
-    /// Reads the text of a file.
+    /// Parses the contents of a password file.
     ///
     /// # Errors
-    /// When it has no password, more than two, or something else.
+    /// Fails if the file has no password or more than two, has a line that is too long, or is not text.
     pub fn parse(bytes: &[u8]) -> Result<PasswordFile, PasswordFileError> {
         let text = str::from_utf8(bytes).map_err(|_| PasswordFileError::Binary)?;
         let mut lines = text.lines();
@@ -113,7 +113,7 @@ impl PasswordFile {
         Ok(PasswordFile { first, second, replaced })
     }
 
-    /// The text of the file.
+    /// Returns the contents of the file.
     pub fn text(&self) -> Zeroizing<String> {
         let mut text = Zeroizing::new(String::with_capacity(Self::MAX));
         for password in self.passwords() {
@@ -127,12 +127,12 @@ impl PasswordFile {
         text
     }
 
-    /// The passwords, in the order of their lines.
+    /// Returns the passwords in line order.
     pub fn passwords(&self) -> impl Iterator<Item = &Password> {
         [&self.first].into_iter().chain(&self.second)
     }
 
-    /// How far a change of the password is.
+    /// Returns the stage of the password rotation.
     pub fn rotation(&self) -> Rotation {
         match (&self.second, self.replaced) {
             (None, _) => Rotation::None,
@@ -141,12 +141,13 @@ impl PasswordFile {
         }
     }
 
-    /// Adds the next password. None if there are two already.
+    /// Adds the next password as the second line. Returns `None` if there are already two passwords.
     pub fn prepare(self, next: Password) -> Option<PasswordFile> {
         self.second.is_none().then(|| PasswordFile { second: Some(next), ..self })
     }
 
-    /// Uses the next password, and accepts the previous one. None if there is no next one.
+    /// Makes the next password the current one, and keeps accepting the previous one. Returns `None` if no next password was
+    /// prepared.
     pub fn switch(self) -> Option<PasswordFile> {
         let next = self.second.filter(|_| !self.replaced)?;
         Some(PasswordFile { first: next, second: Some(self.first), replaced: true })
@@ -158,7 +159,7 @@ impl PasswordFile {
     }
 }
 
-/// The password on a line, if there is any.
+/// Parses the password on one line. Returns `None` if the line is missing or empty.
 fn password(number: usize, line: Option<&str>) -> Result<Option<Password>, PasswordFileError> {
     let Some(line) = line.filter(|line| !line.is_empty()) else { return Ok(None) };
     if line.len() > LONGEST {
@@ -170,17 +171,16 @@ fn password(number: usize, line: Option<&str>) -> Result<Option<Password>, Passw
     Ok(Some(Password(Zeroizing::new(line.to_owned()))))
 }
 
-/// The id of a cluster: 1 to 64 visible ASCII characters. The same password gives other keys in another cluster.
+/// The id of a cluster: 1 to 64 visible ASCII characters. The same password produces different keys in different clusters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterId(String);
 
-/// A text is no id of a cluster.
+/// The error for an invalid cluster id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("a cluster id must have 1 to 64 visible ASCII characters")]
 pub struct ClusterIdError;
 
 impl ClusterId {
-    /// The text of the id.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -194,22 +194,22 @@ impl FromStr for ClusterId {
     }
 }
 
-/// The key that a password gives in one cluster. It is as good as the password itself: it is wiped when it is dropped,
-/// and never printed, sent or stored.
+/// The key derived from a password for one cluster. It is as sensitive as the password, so it is zeroed on drop and never
+/// printed, sent or stored.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PasswordKey(Zeroizing<[u8; 32]>);
 
-/// No key can be derived from a password.
+/// The error for a failed key derivation.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("cannot derive a key from the password")]
 pub struct PasswordKeyError(#[from] argon2::Error);
 
 impl PasswordKey {
-    /// Derives the key by Argon2id (RFC 9106), with the least memory that OWASP recommends. This takes about 40 ms of CPU
-    /// and 19 MiB of memory: an event loop should not wait for it.
+    /// Derives the key with Argon2id (RFC 9106), using the minimum memory that OWASP recommends. This takes about 40 ms of CPU
+    /// and 19 MiB of memory, so do not call it on an event loop.
     ///
     /// # Errors
-    /// When there is not enough memory.
+    /// Fails if there is not enough memory.
     pub fn derive(password: &Password, cluster: &ClusterId) -> Result<PasswordKey, PasswordKeyError> {
         let params = Params::new(19456, 2, 1, Some(32))?;
         let mut memory = Vec::new();
@@ -224,7 +224,7 @@ impl PasswordKey {
             key.as_mut_slice(),
             memory.as_mut_slice(),
         );
-        // The key is made of the last blocks.
+        // Zero Argon2's working memory, because the key can be computed from its last blocks.
         memory.iter_mut().for_each(Zeroize::zeroize);
         hashed?;
         Ok(PasswordKey(key))
@@ -246,7 +246,7 @@ impl fmt::Debug for PasswordKey {
     }
 }
 
-/// The keys of a password file.
+/// The keys derived from the passwords in a password file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PasswordKeys {
     first: PasswordKey,
@@ -254,10 +254,10 @@ pub struct PasswordKeys {
 }
 
 impl PasswordKeys {
-    /// Derives the key of each password. See [`PasswordKey::derive`] for what it takes.
+    /// Derives the key of each password. See [`PasswordKey::derive`] for the cost.
     ///
     /// # Errors
-    /// When there is not enough memory.
+    /// Fails if there is not enough memory.
     pub fn derive(file: &PasswordFile, cluster: &ClusterId) -> Result<PasswordKeys, PasswordKeyError> {
         let second = file.second.as_ref().map(|password| PasswordKey::derive(password, cluster));
         Ok(PasswordKeys { first: PasswordKey::derive(&file.first, cluster)?, second: second.transpose()? })
@@ -279,8 +279,8 @@ impl PasswordKeys {
         self.first == PasswordKey::of_node_keys()
     }
 
-    /// The keys that gossip is sealed by in a mesh with this secret, one for each line of the file. Without the secret, what they
-    /// seal tells nothing about the passwords.
+    /// Derives the gossip encryption keys from the mesh's secret, one for each password. Without the secret, encrypted gossip
+    /// reveals nothing about the passwords.
     pub fn mesh_keys(&self, secret: &[u8; 32]) -> Vec<Zeroizing<[u8; 32]>> {
         let salt = hkdf::Salt::new(hkdf::HKDF_SHA256, secret);
         let derive = |password: &PasswordKey| {
@@ -288,19 +288,19 @@ impl PasswordKeys {
             let purpose: &[&[u8]] = &[b"tartan-mesh-v1"];
             let prk = salt.extract(password.bytes());
             let filled = prk.expand(purpose, hkdf::HKDF_SHA256).and_then(|okm| okm.fill(key.as_mut_slice()));
-            #[allow(clippy::expect_used, reason = "it is as long as the hash")]
+            #[allow(clippy::expect_used, reason = "HKDF cannot fail for an output as long as the hash")]
             filled.expect("a key of 32 bytes");
             key
         };
         [&self.first].into_iter().chain(&self.second).map(derive).collect()
     }
 
-    /// How many there are.
+    /// Returns the number of passwords: 1 or 2.
     pub(crate) fn lines(&self) -> u8 {
         1 + u8::from(self.second.is_some())
     }
 
-    /// The key of a line, counted from 1.
+    /// Returns the key for a line of the password file, counted from 1.
     pub(crate) fn get(&self, line: u8) -> Option<&PasswordKey> {
         match line {
             1 => Some(&self.first),
@@ -309,7 +309,7 @@ impl PasswordKeys {
         }
     }
 
-    /// The line that has this key.
+    /// Returns the line of the password file that has this key, counted from 1.
     pub(crate) fn line_of(&self, key: &PasswordKey) -> Option<u8> {
         (1..=self.lines()).find(|line| self.get(*line) == Some(key))
     }
@@ -358,7 +358,7 @@ mod tests {
         let file = file.switch().unwrap();
         assert_eq!((read(&file), file.rotation()), (file.clone(), Rotation::Switched));
         assert_eq!(file.passwords().collect::<Vec<_>>(), [&new, &old]);
-        assert_eq!(file.clone().switch(), None, "it does not go back");
+        assert_eq!(file.clone().switch(), None, "a second switch is refused");
 
         assert_eq!(file.finish(), PasswordFile::new(new));
     }
@@ -371,7 +371,7 @@ mod tests {
         assert!(parsed(Password::generate(&[255; Password::RANDOM_BYTES]).text()).is_ok());
     }
 
-    /// The value is that of HMAC-SHA256 as RFC 5869 uses it, by Python's `hmac`.
+    /// The expected value was computed with Python's `hmac`, using HMAC-SHA256 as in RFC 5869.
     #[test]
     fn each_password_has_a_key_for_gossip() {
         let file = PasswordFile::parse(b"correct horse battery staple\nnew").unwrap();

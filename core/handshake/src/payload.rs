@@ -1,37 +1,37 @@
-//! What nodes tell each other in sealed messages: an [`Offer`] in messages 3 and 4, and [`Report`]s after that.
+//! The payloads of encrypted messages: an [`Offer`] in handshake messages 3 and 4, and [`Report`]s afterwards.
 
 use tartan_model::{Cipher, Encryption, NodeId};
 use zeroize::Zeroizing;
 
 use crate::keys::{Ciphers, ESP_WINDOW, SLEEVE_WINDOW};
 
-/// Numbers of paths in an offer. A reader passes over those that it does not know.
+/// The codes of the data paths in an offer. A receiver skips codes that it does not know.
 const SLEEVE: u8 = 1;
 const ESP: u8 = 2;
 
-/// What a node brings into a handshake: how it receives, and by which secret.
+/// A node's parameters for receiving encrypted packets: its data paths, its ciphers, and the seed of the keys.
 pub(crate) struct Offer {
     /// The node that makes the offer.
     pub(crate) node: NodeId,
-    /// Whether the keys will not be used.
+    /// True if this is only a password test, whose keys will not be used.
     pub(crate) is_trial: bool,
     /// Whether the node wants its packets encrypted.
     pub(crate) encryption: Encryption,
-    /// The number by which it finds the keys of packets that it receives.
+    /// The Security Parameter Index, with which the node looks up the keys of incoming packets.
     pub(crate) spi: u32,
-    /// What these keys are derived from.
+    /// The secret from which the keys of incoming packets are derived.
     pub(crate) seed: Zeroizing<[u8; 32]>,
-    /// How it receives by the sleeve.
+    /// The parameters for receiving through the sleeve tunnel.
     pub(crate) sleeve: PathOffer,
-    /// How it receives by ESP; None if its kernel has none.
+    /// The parameters for receiving through ESP, or `None` if the node's kernel lacks ESP.
     pub(crate) esp: Option<PathOffer>,
 }
 
-/// How a node receives by one path.
+/// A node's parameters for receiving on one data path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PathOffer {
     pub(crate) ciphers: Ciphers,
-    /// By how many packets it may receive them out of order.
+    /// The anti-replay window, in packets.
     pub(crate) window: u16,
 }
 
@@ -47,7 +47,7 @@ impl PathOffer {
 
 impl Offer {
     pub(crate) fn encode(&self) -> Zeroizing<Vec<u8>> {
-        // Long enough, so that no copy of the seed is left behind.
+        // Allocate enough in advance, because a reallocation would leave a copy of the seed in freed memory.
         let mut bytes = Zeroizing::new(Vec::<u8>::with_capacity(128));
         bytes.extend(self.node.bytes());
         bytes.extend([u8::from(self.is_trial), code(self.encryption)]);
@@ -61,7 +61,7 @@ impl Offer {
         bytes
     }
 
-    /// Reads what a peer that knows the password sent.
+    /// Decodes an offer from an authenticated peer.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Offer> {
         let (node, rest) = bytes.split_first_chunk::<16>()?;
         let ([is_trial, encryption], rest) = rest.split_first_chunk::<2>()?;
@@ -73,7 +73,7 @@ impl Offer {
             let window = u16::from_be_bytes([*high, *low]);
             Some(PathOffer { ciphers: Ciphers::from_bits(*ciphers), window })
         };
-        // RFC 4303, section 2.1: lower numbers are reserved.
+        // RFC 4303, section 2.1: SPIs up to 255 are reserved.
         let spi = Some(u32::from_be_bytes(*spi)).filter(|spi| *spi > 255)?;
         Some(Offer {
             node: NodeId::from_bytes(*node),
@@ -87,38 +87,38 @@ impl Offer {
     }
 }
 
-/// What one side of a session does, and wants.
+/// The encryption setting and current behavior of one side of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SideState {
-    /// Whether it wants packets encrypted.
+    /// Whether this side wants packets to be encrypted.
     pub(crate) encryption: Encryption,
-    /// How its packets leave.
+    /// How this side currently sends packets.
     pub(crate) sends: Sends,
-    /// Whether it may refuse packets in clear.
+    /// True if this side may be dropping unencrypted packets.
     pub(crate) refuses_plain: bool,
-    /// Whether it will never use the keys again.
+    /// True if this side will never use the session's keys again.
     pub(crate) closes: bool,
 }
 
-/// How the packets of one side leave.
+/// How one side of a session sends its packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Sends {
-    /// In clear, every one.
+    /// All packets are unencrypted.
     Plain,
-    /// Either way: the data path is being changed.
+    /// Packets may be encrypted or not, because the data path is being reconfigured.
     Either,
-    /// Encrypted with the keys of this session, every one.
+    /// All packets are encrypted with this session's keys.
     Sealed,
 }
 
-/// A message on the channel of a session. It is sent again until the peer has acknowledged its number.
+/// A status message on a session's encrypted channel. It is retransmitted until the peer acknowledges its number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Report {
-    /// Goes up with each change of the state.
+    /// The sequence number, which increases with each change of the state.
     pub(crate) number: u32,
-    /// The number of the peer's last report.
+    /// The number of the last report received from the peer.
     pub(crate) acknowledges: u32,
-    /// Whether the sender waits for the acknowledgement.
+    /// True if the sender is waiting for an acknowledgment.
     pub(crate) wants_answer: bool,
     pub(crate) state: SideState,
 }
@@ -199,7 +199,7 @@ mod tests {
             let written = Offer { esp, ..offer() };
             let mut bytes = written.encode();
             let end = bytes.len();
-            // A path of a later release.
+            // Append a data path that only a later release knows.
             bytes.extend([77, 1, 2, 3]);
             for bytes in [&bytes[..end], &bytes[..]] {
                 let read = Offer::decode(bytes).unwrap();
@@ -208,7 +208,7 @@ mod tests {
         }
         assert!(Offer::decode(&Offer { spi: 255, ..offer() }.encode()).is_none());
         let bytes = offer().encode();
-        // The first path ends there.
+        // The first data path ends at byte 58, so every shorter offer is invalid.
         assert!((0..58).all(|length| Offer::decode(&bytes[..length]).is_none()));
     }
 

@@ -1,8 +1,8 @@
-//! What this node knows of one peer, and how both go from keys to keys, and to and from encryption, without losing a packet.
+//! The state of one peer, and the protocol for rekeying and for turning encryption on or off without packet loss.
 //!
-//! A node seals with keys only after the peer has them in place, forgets keys 10 s after the peer has stopped using them,
-//! and refuses packets in clear only while the peer sends none. Each side reports what it has done on the channel of the
-//! session.
+//! A node encrypts with new keys only after the peer has installed them. It discards old keys 10 s after the peer has stopped
+//! using them. It drops unencrypted packets only while the peer sends none. Each side reports its progress on the session's
+//! encrypted channel.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -19,47 +19,48 @@ use crate::payload::{Sends, SideState};
 use crate::session::Session;
 use crate::trial::Trial;
 
-/// How long packets that were sealed with old keys may be on their way.
+/// How long old keys are kept for packets that are still in flight.
 const LINGER: Duration = Duration::from_secs(10);
-/// How long keys from a password that is gone are used until there are others.
+/// How long keys from a removed password stay in use while new keys are negotiated.
 const SUCCESSION: Duration = Duration::from_secs(5);
-/// How long the last packets of a kind may be on their way when both sides have changed to another one.
+/// How long to wait for packets in flight after a switch between encrypted and unencrypted traffic.
 const PAUSE: Duration = Duration::from_secs(1);
-/// How long keys are kept at most that neither side uses, until the peer has acknowledged that.
+/// Maximum time for which a closed session's keys are kept while the peer has not acknowledged the close.
 const FAREWELL: Duration = Duration::from_secs(60);
-/// How long a peer may take to use new keys. It may have died: then others are agreed on.
+/// How long a peer has to start using new keys. After that the peer may have crashed, so another handshake is allowed.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How long a peer that has called may take to finish.
+/// How long this node waits for a handshake that the peer started to finish, before it starts its own.
 const TURN: Duration = Duration::from_secs(5);
-/// The longest wait between two handshakes that fail.
+/// Maximum backoff between failed handshakes.
 const LONGEST_WAIT: Duration = Duration::from_secs(300);
 
-/// A peer, as the cluster knows it.
+/// The cluster's information about a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerConfig {
-    /// Where its agent receives handshakes. None if only the peer can call, because it is behind NAT.
+    /// The address at which the peer's agent receives handshakes. `None` if the peer is behind NAT, so that only the peer can
+    /// initiate.
     pub address: Option<SocketAddr>,
-    /// The public key that it has published.
+    /// The public key that the peer has published.
     pub published: Option<PublicKey>,
-    /// Whether packets to it are encrypted: the strictest value of the networks that both nodes are in.
+    /// Whether packets to the peer are encrypted. This is the strictest setting among the networks that both nodes are in.
     pub encryption: Encryption,
 }
 
-/// What the data path between this node and a peer has to do.
+/// The encryption settings that the data path must apply for one peer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Protection {
-    /// Goes up with each change, also from one engine to the next.
+    /// A number that increases with each change, even across restarts of the engine.
     pub revision: u64,
-    /// Seal packets with these keys, and accept packets that are sealed with them. None: send packets in clear, unless
+    /// The keys for encrypting outgoing packets and decrypting incoming ones. If `None`, packets are sent unencrypted, unless
     /// encryption is required.
     pub send: Option<Agreement>,
-    /// Accept packets that are sealed with these keys, too: the peer is about to use them, or has just stopped.
+    /// Additional keys for decrypting incoming packets. The peer is about to use them, or has just stopped using them.
     pub accept: Option<Agreement>,
-    /// Refuse packets in clear: the peer sends none.
+    /// True if unencrypted packets must be dropped, because the peer sends none.
     pub refuses_plain: bool,
 }
 
-/// The same by the numbers of the keys.
+/// A [`Protection`] that identifies the keys by their SPIs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Plan {
     send: Option<u32>,
@@ -73,14 +74,14 @@ impl Plan {
     }
 }
 
-/// One peer.
+/// The handshakes and sessions with one peer.
 pub(crate) struct Peer {
     pub(crate) config: PeerConfig,
-    /// The handshake that this node has begun.
+    /// The running handshake that this node initiated.
     pub(crate) dial: Option<Dial>,
-    /// Lines of the two password files that are left to try: this node's and the peer's.
+    /// The pairs of password lines that are left to try, as (line in this node's file, line in the peer's file).
     pub(crate) tries: VecDeque<(u8, u8)>,
-    /// The test of all passwords.
+    /// The running or most recent password test.
     pub(crate) trial: Option<Trial>,
     /// Why the last handshake failed.
     pub(crate) failure: Option<Failure>,
@@ -89,22 +90,22 @@ pub(crate) struct Peer {
     /// The next session, or the previous one.
     pub(crate) other: Option<Session>,
     failures: u32,
-    /// No handshake begins before this moment.
+    /// The earliest time at which this node may start the next handshake.
     next_call: Moment,
-    /// When new keys are due.
+    /// When the next rekeying is due.
     renew_at: Moment,
-    /// True if no packets arrive from the peer, so that new keys need not wait for the last change of keys.
+    /// True if no packets arrive from the peer. Rekeying then does not wait for the previous rekeying to complete.
     is_silent: bool,
     plan: Plan,
     revision: u64,
-    /// The last plan that is in place as a whole, and its revision.
+    /// The last plan that the data path has fully applied, and its revision.
     done: (Plan, u64),
 }
 
 impl Peer {
     pub(crate) fn new(config: PeerConfig, now: Moment) -> Peer {
-        // Above every number of an earlier engine, as nothing changes each nanosecond: a confirmation that was meant for that one
-        // matches none here.
+        // Starting from the time in nanoseconds makes the revision higher than any of an earlier engine. A late confirmation
+        // for that engine therefore matches no revision of this one.
         let revision = now.as_nanos() as u64;
         Peer {
             config,
@@ -124,8 +125,8 @@ impl Peer {
         }
     }
 
-    /// Where to send to it. Only of a peer behind NAT that is where its last datagram came from: whoever captures a datagram could
-    /// send it from another address.
+    /// Returns the address to send to. The source address of the last datagram is used only for a peer behind NAT, because an
+    /// attacker could resend a captured datagram from another address.
     pub(crate) fn address(&self) -> Option<SocketAddr> {
         self.config.address.or(self.main.as_ref().map(|main| main.address))
     }
@@ -134,24 +135,24 @@ impl Peer {
         self.main.iter().chain(&self.other)
     }
 
-    /// Whether one of its handshakes or sessions has this id.
+    /// Returns true if one of this peer's handshakes or sessions has this id.
     pub(crate) fn has(&self, id: u64) -> bool {
         let trial = self.trial.as_ref().and_then(|trial| trial.dial.as_ref());
         let mut dials = self.dial.iter().chain(trial);
         self.sessions().any(|session| session.id == id) || dials.any(|dial| dial.id == id)
     }
 
-    /// Takes the session that this node has begun. The peer has it in place already.
+    /// Activates a session that this node initiated. The peer has already installed its keys.
     pub(crate) fn begin(&mut self, session: Session, renew_at: Moment) {
         self.succeed(renew_at);
-        // Without keys in use, the peer may seal with those that it has begun.
+        // If there was no active session, keep the one that the peer initiated: the peer may be encrypting with its keys.
         self.other = self.main.replace(session).or(self.other.take());
         if let Some(previous) = &mut self.other {
             previous.confirmation = None;
         }
     }
 
-    /// Takes a session that the peer has begun. It is used once the peer reports on it.
+    /// Stores a session that the peer initiated. It becomes active when the peer's first report arrives on it.
     pub(crate) fn accept(&mut self, session: Session, renew_at: Moment) {
         self.succeed(renew_at);
         self.other = Some(session);
@@ -167,7 +168,8 @@ impl Peer {
         self.renew_at = renew_at;
     }
 
-    /// Ends the handshake that this node has begun. Whoever is called gets one guess at the password, so the next call waits.
+    /// Records the failure of an outgoing handshake and backs off exponentially, because each handshake gives the responder one
+    /// password guess.
     pub(crate) fn fail(&mut self, failure: Failure, now: Moment) {
         if failure == Failure::WrongPassword {
             self.doubt(now);
@@ -178,13 +180,14 @@ impl Peer {
         self.hold(wait.min(LONGEST_WAIT), now);
     }
 
-    /// The peer has none of this node's passwords, as it seems. Then it has forgotten the keys from them, and cannot read what is
-    /// sealed with them. Anybody may say so in its name, but only the peer itself can answer in the session.
+    /// Asks the peer whether it still has the session keys, after a handshake failed with a wrong password. A peer without a
+    /// common password has discarded the keys and cannot decrypt. Anyone can forge such a failure, but only the real peer can
+    /// answer within the session.
     pub(crate) fn doubt(&mut self, now: Moment) {
         self.main.iter_mut().filter(|main| main.is_open()).for_each(|main| main.doubt(now));
     }
 
-    /// Leaves the next call to the peer for a while.
+    /// Cancels the outgoing handshake, and starts no new one for `wait`.
     pub(crate) fn hold(&mut self, wait: Duration, now: Moment) {
         self.dial = None;
         self.tries.clear();
@@ -197,20 +200,21 @@ impl Peer {
         self.renew(now);
     }
 
-    /// Agrees on new keys as soon as possible.
+    /// Rekeys as soon as possible.
     pub(crate) fn renew(&mut self, now: Moment) {
         self.hold(Duration::ZERO, now);
         self.failures = 0;
         self.renew_at = now;
     }
 
-    /// Agrees on new keys at once, because the peer may have lost the current ones.
+    /// Rekeys immediately, because the peer may have lost the current keys.
     pub(crate) fn recover(&mut self, now: Moment) {
         self.is_silent = true;
         self.renew(now);
     }
 
-    /// Sees to it that its keys come from the first of these passwords, and none for long from another one than these.
+    /// Adapts to changed passwords: rekeys unless the keys come from the first password, and schedules keys from removed
+    /// passwords to expire.
     pub(crate) fn follow(&mut self, passwords: &PasswordKeys, now: Moment) {
         let line = |session: &Session| passwords.line_of(&session.password);
         self.other.take_if(|next| next.is_pending() && line(next).is_none());
@@ -226,7 +230,7 @@ impl Peer {
         }
     }
 
-    /// Reads a report. Returns whether it was one.
+    /// Handles an encrypted report. Returns true if the report was valid.
     pub(crate) fn hear(
         &mut self,
         id: u64,
@@ -242,7 +246,7 @@ impl Peer {
         if !next.is_some_and(|next| next.hear(counter, sealed, from, now)) {
             return false;
         }
-        // The peer has the keys in place, and knows that this node has them.
+        // The peer has installed the new keys and knows that this node has them, so make their session the active one.
         std::mem::swap(&mut self.main, &mut self.other);
         if let Some(main) = &mut self.main {
             main.confirmation = None;
@@ -250,20 +254,20 @@ impl Peer {
         true
     }
 
-    /// The plan with this revision is in place as a whole.
+    /// Records that the data path has fully applied the plan with this revision.
     pub(crate) fn applied(&mut self, revision: u64) {
         if revision == self.revision {
             self.done = (self.plan, revision);
         }
     }
 
-    /// Message 4, if the peer waits for it and may use the keys now.
+    /// Returns message 4 and its destination, if the peer is waiting for it and the local data path has installed the keys.
     pub(crate) fn confirmation(&self, id: u64) -> Option<(SocketAddr, &Vec<u8>)> {
         let next = self.other.as_ref().filter(|next| next.id == id && self.done.0.has(next))?;
         Some((next.address, next.confirmation.as_ref()?))
     }
 
-    /// Follows what the peer has reported, and the time. Returns whether the data path has to change.
+    /// Updates the sessions from the peer's reports and the current time. Returns true if the data path must be reconfigured.
     pub(crate) fn update(&mut self, now: Moment) -> bool {
         let does = self.sends();
         if let Some(main) = &mut self.main {
@@ -298,7 +302,7 @@ impl Peer {
         let other = self.other.as_ref().map(Session::spi);
         let Some(main) = &self.main else { return Plan { accept: other, ..Plan::default() } };
         if !(main.is_open() && main.is_wanted(self.config.encryption)) {
-            // The peer may still seal with the keys that are in use.
+            // The peer may still encrypt with the current keys, so keep accepting them.
             let next = self.other.as_ref().filter(|next| next.is_pending()).map(Session::spi);
             return Plan { accept: next.or(Some(main.spi())), ..Plan::default() };
         }
@@ -314,14 +318,15 @@ impl Peer {
         }
     }
 
-    /// When to refuse packets in clear: the last ones have arrived, and the peer knows that it must not send others.
+    /// Returns when to start dropping unencrypted packets: after the last ones have arrived, and the peer knows that encryption
+    /// is required.
     fn refuses_at(&self) -> Option<Moment> {
         let main = self.main.as_ref().filter(|main| main.is_open() && main.is_wish_known())?;
         let sealed_since = main.sealed_since.filter(|_| self.config.encryption == Encryption::Required)?;
         Some(sealed_since + PAUSE)
     }
 
-    /// How packets to the peer leave now.
+    /// Returns how packets to the peer are currently sent.
     fn sends(&self) -> Sends {
         if self.done.1 != self.revision {
             return Sends::Either;
@@ -330,7 +335,7 @@ impl Peer {
         if is_sealed { Sends::Sealed } else { Sends::Plain }
     }
 
-    /// A report for the peer, if it needs one.
+    /// Returns a status report for the peer and its destination, if one is due.
     pub(crate) fn report(&mut self, now: Moment) -> Option<(SocketAddr, Vec<u8>)> {
         let (to, sends, (done, _)) = (self.address()?, self.sends(), self.done);
         let main = self.main.as_mut().filter(|main| done.has(main))?;
@@ -343,7 +348,7 @@ impl Peer {
         main.report(state, now).map(|datagram| (to, datagram))
     }
 
-    /// What the data path has to do.
+    /// Returns the encryption settings that the data path must apply.
     pub(crate) fn protection(&self) -> Protection {
         let agreement = |spi: Option<u32>| {
             let session = self.sessions().find(|session| Some(session.spi()) == spi);
@@ -357,7 +362,7 @@ impl Peer {
         }
     }
 
-    /// When to call the peer, unless something happens before.
+    /// Returns when to start the next handshake with the peer, if nothing changes until then.
     pub(crate) fn call_at(&self) -> Option<Moment> {
         if self.dial.is_some() || self.address().is_none() {
             return None;
@@ -366,9 +371,9 @@ impl Peer {
         let wanted = match &self.main {
             Some(main) if main.is_open() && main.is_wanted(self.config.encryption) => {
                 let newest = pending.map_or(main.since, |next| next.since);
-                // The last change of keys has to be over: the data path accepts two sets of keys at a time.
+                // The previous rekeying must be complete, because the data path accepts only two sets of keys at a time.
                 let over = match &self.other {
-                    // The keys will be forgotten soon, or carry no traffic.
+                    // Do not wait if the keys expire soon or carry no traffic.
                     _ if main.ends.is_some() || self.is_silent => Some(Moment::ZERO),
                     Some(other) => other.ends,
                     None => main.has_heard().then_some(Moment::ZERO),
@@ -381,7 +386,7 @@ impl Peer {
         Some(wanted.max(self.next_call))
     }
 
-    /// When [`Peer::update`] or [`Peer::report`] has something to do.
+    /// Returns when [`Peer::update`] or [`Peer::report`] must be called next.
     pub(crate) fn due(&self) -> Option<Moment> {
         let main = self.main.as_ref();
         let report = main.filter(|main| self.done.0.has(main)).and_then(Session::due);
@@ -393,7 +398,8 @@ impl Peer {
     }
 }
 
-/// When a session that neither side will use again is forgotten. Until the peer has agreed, it may still seal with the keys.
+/// Returns when to discard a session that both sides have closed. Until the peer has closed it too, the peer may still encrypt
+/// with its keys.
 fn forgotten_at(session: &Session) -> Option<Moment> {
     let closed = session.closed.filter(|_| session.peer.closes)?;
     Some(closed + if session.is_state_known() { PAUSE } else { FAREWELL })

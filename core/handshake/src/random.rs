@@ -1,15 +1,15 @@
-//! Random numbers: one generator, which the caller seeds.
+//! The engine's random number generator, which the caller seeds.
 
 use chacha20::ChaCha20Rng;
 use chacha20::rand_core::{Rng, SeedableRng};
 
-/// Gives random bytes. Tests put known bytes in its place.
+/// A source of random bytes. Tests replace it with one that returns known bytes.
 pub(crate) trait Source {
     /// Fills the whole slice.
     fn fill(&mut self, bytes: &mut [u8]);
 }
 
-/// A generator fit for keys (ChaCha20). It wipes its state when it is dropped.
+/// A cryptographically secure generator (ChaCha20). Its state is zeroed on drop.
 pub(crate) struct Generator(ChaCha20Rng);
 
 impl Generator {
@@ -24,19 +24,19 @@ impl Source for Generator {
     }
 }
 
-/// Draws a number of random bytes.
+/// Returns `N` random bytes.
 pub(crate) fn array<const N: usize>(source: &mut dyn Source) -> [u8; N] {
     let mut bytes = [0; N];
     source.fill(&mut bytes);
     bytes
 }
 
-/// Draws a random number.
+/// Returns a random number.
 pub(crate) fn number(source: &mut dyn Source) -> u64 {
     u64::from_le_bytes(array(source))
 }
 
-/// A source as `spake2` takes it.
+/// Adapts a [`Source`] to the `rand_core` traits that `spake2` requires.
 pub(crate) struct ForSpake2<'a>(pub(crate) &'a mut dyn Source);
 
 impl rand_core::RngCore for ForSpake2<'_> {

@@ -1,4 +1,4 @@
-//! When a message is sent again.
+//! Retransmission with exponential backoff.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use crate::Moment;
 const FIRST: Duration = Duration::from_millis(250);
 const LONGEST: Duration = Duration::from_secs(15);
 
-/// Sends at once, again after 0.25 s, and then after twice as long each time, up to 15 s.
+/// A retransmission timer. It fires immediately, again after 0.25 s, and then doubles its interval up to 15 s.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Resend {
     wait: Duration,
@@ -15,19 +15,20 @@ pub(crate) struct Resend {
 }
 
 impl Resend {
-    /// For a message that has not been sent yet.
+    /// Creates the timer for a message that has not been sent yet.
     pub(crate) fn new(now: Moment) -> Resend {
         Resend { wait: FIRST, at: now }
     }
 
-    /// Begins again once the waits are longer than half a second. Strangers may cause this, so shorter ones stay as they are.
+    /// Resets the backoff if the interval has grown beyond half a second. Shorter intervals are left alone, because
+    /// unauthenticated senders can trigger this call.
     pub(crate) fn hurry(&mut self, now: Moment) {
         if self.wait > FIRST * 2 {
             *self = Resend::new(now);
         }
     }
 
-    /// Whether to send now.
+    /// Returns true if the message must be sent now, and then schedules the next retransmission.
     pub(crate) fn is_due(&mut self, now: Moment) -> bool {
         let is_due = now >= self.at;
         if is_due {

@@ -1,4 +1,4 @@
-//! What two nodes have after a handshake: keys, and a channel on which they agree on how to use them.
+//! A session between two nodes: the keys from a handshake, and an encrypted channel on which the nodes coordinate their use.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,51 +13,51 @@ use crate::password::PasswordKey;
 use crate::payload::{Report, Sends, SideState};
 use crate::resend::Resend;
 
-/// How long a peer may take to show that it still has the keys.
+/// How long a peer has to prove that it still has the keys.
 const PROOF: Duration = Duration::from_secs(10);
 
 /// One session with a peer.
 pub(crate) struct Session {
     /// The id of the handshake.
     pub(crate) id: u64,
-    /// Where the last message of the peer came from.
+    /// The source address of the peer's last message.
     pub(crate) address: SocketAddr,
     pub(crate) agreement: Agreement,
-    /// The password that the keys came from.
+    /// The key of the password that authenticated this session.
     pub(crate) password: PasswordKey,
     pub(crate) since: Moment,
-    /// Message 4 as a datagram, until the peer uses the session. Only if the peer has called.
+    /// Message 4 as a datagram. It is set only if the peer initiated the session, and only until the peer uses the session.
     pub(crate) confirmation: Option<Vec<u8>>,
-    /// What the peer does.
+    /// The state that the peer last reported.
     pub(crate) peer: SideState,
-    /// Since when the peer sends no packets in clear.
+    /// The time since which the peer has sent only encrypted packets.
     pub(crate) sealed_since: Option<Moment>,
-    /// When the keys are forgotten.
+    /// When the keys will be discarded.
     pub(crate) ends: Option<Moment>,
-    /// Since when this side will never use the keys again.
+    /// When this side decided never to use the keys again.
     pub(crate) closed: Option<Moment>,
-    /// Since when the peer has been asked whether it still has the keys.
+    /// When this node started asking the peer whether it still has the keys.
     doubted: Option<Moment>,
     channel: Channel,
     told: Told,
-    /// The number of the peer's last report; 0 if there was none.
+    /// The number of the peer's last report, or 0 if none has arrived.
     heard: u32,
     owes_answer: bool,
 }
 
-/// What this side has told the peer.
+/// The state that this node last reported to the peer, and the progress of its acknowledgment.
 struct Told {
     state: Option<SideState>,
-    /// The number of that report.
+    /// The number of the last report sent.
     number: u32,
-    /// The number of the first report with the present wish for encryption.
+    /// The number of the first report that contained the current encryption setting.
     encryption_since: u32,
     acknowledged: u32,
     resend: Resend,
 }
 
 impl Session {
-    /// A session that begins now. `encryption` is what the peer wants.
+    /// Creates a session that starts now. `encryption` is the peer's setting.
     pub(crate) fn new(
         (address, id): (SocketAddr, u64),
         channel: Channel,
@@ -87,38 +87,38 @@ impl Session {
         }
     }
 
-    /// The number by which this node finds the keys. No other session has it.
+    /// Returns the Security Parameter Index of incoming packets. It is unique among this node's sessions.
     pub(crate) fn spi(&self) -> u32 {
         self.agreement.keys.receive.spi
     }
 
-    /// Whether the peer has called, and has not yet used the session.
+    /// Returns true if the peer initiated this session and has not used it yet.
     pub(crate) fn is_pending(&self) -> bool {
         self.confirmation.is_some()
     }
 
-    /// Whether the peer has reported anything.
+    /// Returns true if at least one report from the peer has arrived.
     pub(crate) fn has_heard(&self) -> bool {
         self.heard > 0
     }
 
-    /// Whether either side wants packets encrypted, or may refuse others.
+    /// Returns true if either side wants encryption, or if the peer may be dropping unencrypted packets.
     pub(crate) fn is_wanted(&self, own: Encryption) -> bool {
         let wish = own.max(self.peer.encryption);
         wish > Encryption::Off || self.peer.refuses_plain || !self.has_heard()
     }
 
-    /// Whether both sides may still use the keys.
+    /// Returns true if neither side has closed the session.
     pub(crate) fn is_open(&self) -> bool {
         self.closed.is_none() && !self.peer.closes
     }
 
-    /// Whether the peer knows what this side wants.
+    /// Returns true if the peer has acknowledged this node's current encryption setting.
     pub(crate) fn is_wish_known(&self) -> bool {
         self.told.encryption_since > 0 && self.told.acknowledged >= self.told.encryption_since
     }
 
-    /// Whether the peer knows what this side does.
+    /// Returns true if the peer has acknowledged this node's latest report.
     pub(crate) fn is_state_known(&self) -> bool {
         self.told.acknowledged >= self.told.number
     }
@@ -132,17 +132,17 @@ impl Session {
         }
     }
 
-    /// The peer has the keys, or will have others.
+    /// Stops checking whether the peer still has the keys, because it has answered or new keys were negotiated.
     pub(crate) fn trust(&mut self) {
         self.doubted = None;
     }
 
-    /// When the peer has lost the keys, unless it reports something before.
+    /// Returns the deadline after which the peer is assumed to have lost the keys, unless a report arrives first.
     pub(crate) fn lost_at(&self) -> Option<Moment> {
         self.doubted.map(|since| since + PROOF)
     }
 
-    /// Reads a sealed report. Returns whether it was one.
+    /// Handles an encrypted report. Returns true if the report was valid.
     pub(crate) fn hear(&mut self, counter: u64, sealed: &[u8], from: SocketAddr, now: Moment) -> bool {
         let payload = self.channel.open(counter, sealed).ok();
         let Some(report) = payload.and_then(|payload| Report::decode(&payload)) else { return false };
@@ -156,7 +156,8 @@ impl Session {
         true
     }
 
-    /// Returns a report if the peer does not know this state, or waits for an answer.
+    /// Returns a report datagram if the peer has not acknowledged `state` and a transmission is due, or if the peer is waiting
+    /// for an acknowledgment.
     pub(crate) fn report(&mut self, state: SideState, now: Moment) -> Option<Vec<u8>> {
         let told = &mut self.told;
         if told.state != Some(state) {
@@ -178,7 +179,7 @@ impl Session {
         Some(Packet::Report(counter, &sealed).encode(self.id))
     }
 
-    /// When a report is sent again.
+    /// Returns when the unacknowledged report must be retransmitted.
     pub(crate) fn due(&self) -> Option<Moment> {
         (!self.is_state_known()).then_some(self.told.resend.at)
     }

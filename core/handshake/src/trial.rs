@@ -1,4 +1,4 @@
-//! The test of this node's passwords with one peer: handshakes whose keys are not used.
+//! Password tests: handshakes that check which of this node's passwords a peer accepts. Their keys are not used.
 
 use std::collections::VecDeque;
 
@@ -7,40 +7,40 @@ use tartan_model::NodeId;
 use crate::dial::Dial;
 use crate::failure::Failure;
 
-/// What a test of the passwords found.
+/// The result of a password test with one peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TrialReport {
-    /// The peer.
     pub peer: NodeId,
-    /// For each password of this node, the line of the peer's file that has it, counted from 1.
+    /// For each of this node's passwords, the line of the peer's file that contains it (counted from 1), or `None` if the peer
+    /// does not accept it.
     pub accepts: Vec<Option<u8>>,
-    /// Why the peer could not be asked.
+    /// The reason why the test could not be completed.
     pub failure: Option<Failure>,
 }
 
-/// The test with one peer.
+/// A password test with one peer.
 pub(crate) struct Trial {
     pub(crate) dial: Option<Dial>,
-    /// Lines of the two password files that are left to try: this node's and the peer's.
+    /// The pairs of password lines that are left to try, as (line in this node's file, line in the peer's file).
     tries: VecDeque<(u8, u8)>,
     accepts: Vec<Option<u8>>,
     failure: Option<Failure>,
 }
 
 impl Trial {
-    /// Tests this number of passwords.
+    /// Starts a test of a password file with `lines` passwords.
     pub(crate) fn new(lines: u8) -> Trial {
-        // Most files are the same.
+        // Try the same line number first, because most nodes have identical files.
         let tries = (1..=lines).flat_map(|line| [(line, line), (line, 3 - line)]).collect();
         Trial { dial: None, tries, accepts: vec![None; usize::from(lines)], failure: None }
     }
 
-    /// The lines to try next, unless a handshake goes on.
+    /// Returns the next pair of password lines to try, unless a handshake is in progress.
     pub(crate) fn next(&self) -> Option<(u8, u8)> {
         self.tries.front().copied().filter(|_| self.dial.is_none())
     }
 
-    /// The peer has accepted the password, or refused it.
+    /// Records whether the peer accepted the password that was just tried.
     pub(crate) fn finish(&mut self, is_accepted: bool) {
         self.dial = None;
         let Some((own, peer)) = self.tries.pop_front() else { return };
@@ -52,14 +52,14 @@ impl Trial {
         }
     }
 
-    /// The peer cannot be asked.
+    /// Aborts the test because a handshake failed for a reason other than the password.
     pub(crate) fn fail(&mut self, failure: Failure) {
         self.dial = None;
         self.tries.clear();
         self.failure = Some(failure);
     }
 
-    /// What was found, if it is all.
+    /// Returns the result if the test has finished.
     pub(crate) fn report(&self, peer: NodeId) -> Option<TrialReport> {
         let report = || TrialReport { peer, accepts: self.accepts.clone(), failure: self.failure };
         self.tries.is_empty().then(report)

@@ -1,5 +1,6 @@
-//! Ten thousand strangers. This test is alone in its program, because it looks at the memory of all of it.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test that cannot go on stops")]
+//! A flood of handshakes from ten thousand unknown addresses. The test has its own binary because it measures the memory of the
+//! whole process.
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -11,7 +12,7 @@ use tartan_handshake::{
 use tartan_model::{Encryption, NodeId};
 
 const STRANGERS: u32 = 10_000;
-/// Where a call has its id and, with a cluster's name of 7 letters, its cookie.
+/// The byte ranges of the id and the cookie in message 1, for a cluster id of 7 characters.
 const ID: std::ops::Range<usize> = 3..11;
 const COOKIE: std::ops::Range<usize> = 20..52;
 
@@ -38,7 +39,7 @@ fn address(node: u8) -> SocketAddr {
     SocketAddr::from(([10, 9, 0, node], 8473))
 }
 
-/// What an engine sends; what it wants done is done.
+/// Takes the datagrams that an engine wants to send, and confirms its data path changes immediately.
 fn datagrams(engine: &mut Engine, now: Moment) -> Vec<(SocketAddr, Vec<u8>)> {
     let mut datagrams = Vec::new();
     for output in engine.take_outputs() {
@@ -54,7 +55,7 @@ fn datagrams(engine: &mut Engine, now: Moment) -> Vec<(SocketAddr, Vec<u8>)> {
     datagrams
 }
 
-/// The memory that this program has, in KiB (proc(5)).
+/// Returns the resident memory of this process in KiB (proc(5)).
 fn resident() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
@@ -66,7 +67,7 @@ fn ten_thousand_half_open_handshakes_take_no_memory_and_keep_no_peer_out() {
     let mut now = Duration::from_secs(1);
     let passwords = PasswordFile::parse(b"password").unwrap();
     let passwords = PasswordKeys::derive(&passwords, &"example".parse().unwrap()).unwrap();
-    // The peer has the smaller id, so that it is the one that calls.
+    // The peer has the smaller id, so its handshake takes precedence.
     let (mut peer, mut node) = (engine(1, &passwords, now), engine(2, &passwords, now));
     peer.tick(now);
     let (_, call) = datagrams(&mut peer, now).remove(0);

@@ -1,4 +1,4 @@
-//! The addresses of one block: which are in use, which were, and which is next.
+//! Address allocation within one block.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,59 +9,55 @@ use thiserror::Error;
 
 use crate::ranges::Ranges;
 
-/// The most released addresses of a block whose order is remembered.
+/// Maximum number of released addresses per block whose release order is remembered.
 pub const MAX_RELEASED: usize = 4_096;
 
-/// The first position that a pod can have: 0 is the node's own address, 1 is the gateway.
+/// The first offset in a block that a pod can get. Offset 0 is the node's own address, and offset 1 is the gateway.
 const FIRST: u128 = 2;
 
 /// Why an address cannot be claimed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum IpamError {
-    /// Someone has it.
+    /// The address is already in use.
     #[error("{0} is in use; release it first or choose another address")]
     InUse(IpAddr),
-    /// It is kept for the node, the gateway, or is the block's last.
+    /// The address is reserved for the node or the gateway, or is the last one in the block.
     #[error(
         "{address} is reserved in {block}: the first two addresses and the last one are never given to pods"
     )]
     Reserved {
-        /// The address.
         address: IpAddr,
-        /// The block.
         block: Cidr,
     },
-    /// It is of another block.
+    /// The address is outside the block.
     #[error("{address} is not in block {block}")]
     Outside {
-        /// The address.
         address: IpAddr,
-        /// The block.
         block: Cidr,
     },
 }
 
-/// What giving an address back did.
+/// The result of releasing an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Released {
-    /// Whether the address was in use; if not, nothing changed.
+    /// True if the address was in use. Otherwise nothing changed.
     pub was_used: bool,
-    /// The address whose release is not remembered any more, for [`MAX_RELEASED`] others were released after it; a
-    /// record of its release can go.
+    /// The address that this release pushed out of the history of the last [`MAX_RELEASED`] releases. Its saved release record
+    /// can be deleted.
     pub forgotten: Option<IpAddr>,
 }
 
-/// The node's own address in a block that it owns: position 0.
+/// Returns the node's own address in a block that it owns, which is the block's first address.
 pub fn own_address(block: &Cidr) -> IpAddr {
     block.first()
 }
 
-/// The gateway of bridged pods: position 1, or position 0 in a block of one address.
+/// Returns the gateway of bridged pods: the block's second address, or its only address.
 pub fn gateway(block: &Cidr) -> IpAddr {
     block.nth(1).unwrap_or(block.first())
 }
 
-/// Returns true for a block of one or two addresses. It reserves none for its node.
+/// Returns true for a block of one or two addresses. Such a block reserves no address for its node.
 pub fn is_small(block: &Cidr) -> bool {
     block.size() < MIN_BLOCK_ADDRESSES
 }
@@ -86,31 +82,31 @@ fn pod_positions(block: &Cidr) -> Range<u128> {
     first..first + capacity(block)
 }
 
-/// The addresses of one block that this node owns.
+/// The address allocator for one block that this node owns.
 ///
-/// Addresses are given in order, each position once; after that the one goes first that was released the longest
-/// ago. The order of the last [`MAX_RELEASED`] releases is remembered; an address released before them is forgotten
-/// and given again when there is neither a fresh nor a remembered one, so nothing is ever lost.
+/// Addresses that were never used are allocated first, in ascending order. After that, the address released longest ago is
+/// reused first. Only the last [`MAX_RELEASED`] releases are remembered. Addresses released before those are allocated last, so
+/// no address is ever lost.
 ///
-/// After a restart the block is built anew: every address in use is claimed, then every released one, the oldest
-/// first, is claimed and released; one that is in use by then is left out. It gives the same next addresses as
-/// before, but for those whose release was forgotten or not written down: it takes them for fresh, so they come
-/// before the remembered ones, not after them.
+/// To rebuild the allocator after a restart, claim every address in use. Then claim and release every released address, oldest
+/// first, skipping those that are in use. The allocation order is then the same as before, with one exception: addresses whose
+/// release was not remembered or not saved count as never used, so they come before the remembered ones instead of after them.
 ///
-/// Memory grows with the addresses that are in use or remembered, never with the block; each call takes O(log n).
+/// Memory use grows with the number of used and remembered addresses, not with the block size. Each call takes O(log n).
 #[derive(Debug, Clone)]
 pub struct BlockAddresses {
     block: Cidr,
-    /// Positions neither in use nor remembered as released. Every position is free, released or in use.
+    /// The offsets that are neither in use nor in `released`.
     free: Ranges,
-    /// Free positions from here on are fresh; those before were given once and are forgotten.
+    /// Free offsets from this one upward were never used. Lower free offsets were used once, but their release is no longer
+    /// remembered.
     fresh: u128,
     released: Queue,
     used: usize,
 }
 
 impl BlockAddresses {
-    /// A block that no address was ever given from.
+    /// Creates an allocator in which all addresses are unused.
     pub fn new(block: Cidr) -> BlockAddresses {
         let Range { start, end } = pod_positions(&block);
         BlockAddresses {
@@ -122,9 +118,9 @@ impl BlockAddresses {
         }
     }
 
-    /// The next address that is in none of these ranges: the lowest fresh one, else the one released the longest ago, else the
-    /// lowest forgotten one; None only when all others are in use. An address that was in one of them until now counts as
-    /// forgotten.
+    /// Allocates an address outside the `reserved` ranges: the lowest never-used address, or else the one released longest ago,
+    /// or else the lowest one whose release is no longer remembered. An address that was skipped while it was reserved falls
+    /// into the last group. Returns `None` only if all unreserved addresses are in use.
     pub fn allocate(&mut self, reserved: &[Cidr]) -> Option<IpAddr> {
         let reserved: Vec<(u128, u128)> = self.positions(reserved).collect();
         let position = match self.lowest_from(self.fresh, &reserved) {
@@ -138,14 +134,14 @@ impl BlockAddresses {
         self.block.nth(position)
     }
 
-    /// How many addresses there are to be given that are in none of these ranges, which share nothing.
+    /// Returns how many addresses can still be allocated outside the `reserved` ranges. The ranges must not overlap.
     pub fn room(&self, reserved: &[Cidr]) -> u128 {
         let in_one = |(first, last)| self.free.count(first, last) + self.released.count(first, last);
         let kept: u128 = self.positions(reserved).map(in_one).sum();
         capacity(&self.block) - self.used as u128 - kept
     }
 
-    /// The lowest free position from one on that is in none of these ranges of positions.
+    /// Returns the lowest free offset at or above `from` that is outside the `reserved` ranges.
     fn lowest_from(&self, from: u128, reserved: &[(u128, u128)]) -> Option<u128> {
         let mut position = self.free.lowest_from(from)?;
         while let Some((_, last)) = around(position, reserved) {
@@ -154,7 +150,7 @@ impl BlockAddresses {
         Some(position)
     }
 
-    /// The positions of ranges, as far as they are in this block.
+    /// Converts the parts of `ranges` that lie in this block to inclusive ranges of offsets.
     fn positions(&self, ranges: &[Cidr]) -> impl Iterator<Item = (u128, u128)> {
         let (block, last) = (self.block, self.block.size() - 1);
         ranges.iter().filter_map(move |range| {
@@ -164,10 +160,10 @@ impl BlockAddresses {
         })
     }
 
-    /// Takes this very address, as for a record found on disk.
+    /// Marks a specific address as in use, for example one from a record on disk.
     ///
     /// # Errors
-    /// When it is in use, reserved, or not of this block.
+    /// Fails if the address is in use, reserved, or outside this block.
     pub fn claim(&mut self, address: IpAddr) -> Result<(), IpamError> {
         let block = self.block;
         let position = block.position(address).ok_or(IpamError::Outside { address, block })?;
@@ -180,7 +176,7 @@ impl BlockAddresses {
         }
     }
 
-    /// Gives an address back.
+    /// Releases an address for later reuse.
     pub fn release(&mut self, address: IpAddr) -> Released {
         let Some(position) = self.block.position(address).filter(|_| self.is_used(address)) else {
             return Released { was_used: false, forgotten: None };
@@ -200,30 +196,30 @@ impl BlockAddresses {
         })
     }
 
-    /// How many addresses are in use.
+    /// Returns the number of addresses in use.
     pub fn used(&self) -> usize {
         self.used
     }
 
-    /// Puts a position in use; false if it is already.
+    /// Marks an offset as in use. Returns false if it already was.
     fn take(&mut self, position: u128) -> bool {
         let taken = self.free.remove(position) || self.released.remove(position);
         self.used += usize::from(taken);
         taken
     }
 
-    /// Whether pods can have this position at all.
+    /// Returns true if the address at this offset may be assigned to a pod.
     fn is_for_pods(&self, position: u128) -> bool {
         pod_positions(&self.block).contains(&position)
     }
 }
 
-/// The range that holds a position.
+/// Returns the range that contains `position`.
 fn around(position: u128, ranges: &[(u128, u128)]) -> Option<(u128, u128)> {
     ranges.iter().copied().find(|(first, last)| (*first..=*last).contains(&position))
 }
 
-/// Released positions in the order of their release, [`MAX_RELEASED`] at most.
+/// The last [`MAX_RELEASED`] released offsets, in release order.
 #[derive(Debug, Clone, Default)]
 struct Queue {
     by_age: BTreeMap<u64, u128>,
@@ -236,17 +232,17 @@ impl Queue {
         self.ages.contains_key(&position)
     }
 
-    /// The oldest that is in none of these ranges.
+    /// Returns the offset that was released longest ago and is outside the `reserved` ranges.
     fn oldest(&self, reserved: &[(u128, u128)]) -> Option<u128> {
         self.by_age.values().copied().find(|position| around(*position, reserved).is_none())
     }
 
-    /// How many positions from `first` to `last` are remembered.
+    /// Counts the queued offsets from `first` to `last`, inclusive.
     fn count(&self, first: u128, last: u128) -> u128 {
         self.ages.range(first..=last).count() as u128
     }
 
-    /// Remembers a position, and returns the one that is forgotten for it.
+    /// Appends an offset. If the queue was full, evicts and returns the oldest one.
     fn push(&mut self, position: u128) -> Option<u128> {
         self.by_age.insert(self.next, position);
         self.ages.insert(position, self.next);

@@ -1,39 +1,39 @@
-//! Numbers for the agent: those that it uses, and those that it waits for.
+//! Allocation and release of block numbers for the local agent.
 
 use super::numbers::Numbers;
 use super::state::Ring;
 use crate::env::{Env, Writes};
 use crate::{Answer, Output};
 
-/// The agent wants a number to use.
+/// The agent's request for a block number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Claim {
     pub(crate) ticket: u64,
-    /// Rather this one, if it is this node's.
+    /// The preferred block number. It is used if this node owns it.
     pub(crate) wanted: u16,
-    /// One below this.
+    /// Exclusive upper limit for the block number.
     pub(crate) below: u16,
 }
 
 impl Ring {
-    /// Notes a claim. It is answered as soon as this node has a number for it.
+    /// Queues a request for a block number. The request is answered as soon as this node owns a suitable number.
     pub(crate) fn claim(&mut self, claim: Claim) {
         self.claims.push(claim);
     }
 
-    /// The agent does not use a number any more.
+    /// Marks a block number as no longer used by the agent.
     pub(crate) fn release(&mut self, number: u16, env: &mut Env) {
         self.rights.used.remove(number);
         env.write(Writes::Now);
         self.publish(env);
     }
 
-    /// The numbers that could be used.
+    /// Returns the block numbers that this node owns and can still allocate.
     pub(super) fn free(&self) -> Numbers {
         self.rights.mine.without(&self.rights.used).without(&self.rights.unclear_numbers())
     }
 
-    /// Answers the claims that there is a number for.
+    /// Answers the queued requests for which a block number is available.
     pub(super) fn serve_claims(&mut self, env: &mut Env) {
         if self.uses_from.is_some_and(|from| from > env.now.moment) {
             return;
@@ -46,7 +46,8 @@ impl Ring {
                 continue;
             };
             self.rights.used.insert(number);
-            // A loss of power takes the pods along, and then this node has its home number only.
+            // The write need not be durable: a power loss also ends the pods, and after a reboot this node keeps only its home
+            // block number.
             env.write(Writes::Now);
             env.report(Output::Answered { ticket: claim.ticket, answer: Ok(Answer::Number(number)) });
             self.publish(env);

@@ -1,7 +1,9 @@
-//! Numbers go from node to node: whoever needs some asks, and whoever has some to spare gives.
+//! Transfer of block numbers between nodes. A node that needs numbers asks for them, and a node that has spare numbers sends
+//! some as a *gift*.
 //!
-//! The giver erases its right before the gift leaves. A gift answers one question, and is taken as long as that is open: so no
-//! number has two nodes, whatever is lost, late or repeated. A gift that nobody takes is found by the next recount.
+//! The giver durably gives up its ownership before it sends the gift. A gift answers one request, and is accepted only while
+//! that request is open. So no number ever has two owners, even if messages are lost, delayed or duplicated. The next recount
+//! recovers a gift that was never accepted.
 
 use std::collections::BTreeMap;
 
@@ -15,46 +17,48 @@ use crate::life::{Peer, Run};
 use crate::rumor::Spread;
 use crate::{Moment, NUMBERS};
 
-/// A node without any numbers asks for this part of all.
+/// A node that owns no block numbers asks for 1/16 of the usable range.
 const FIRST_SHARE: u16 = 16;
-/// How often a member is asked before the next one is.
+/// Number of requests sent to one member before the next member is asked.
 const TRIES: u32 = 2;
-/// How long to rest when nobody has anything, at first and at last.
+/// Initial and maximum backoff after no member could spare a block number.
 const FIRST_REST: Moment = Moment::from_secs(5);
 const LONGEST_REST: Moment = Moment::from_secs(60);
 
-/// What this node wants of others, and what it gave them.
+/// The state of this node's requests for block numbers, and of its transfers to other nodes.
 #[derive(Debug, Default)]
 pub(super) struct Demand {
     question: Option<Question>,
-    /// Nothing is asked before this.
+    /// The end of the backoff. No request starts before this time.
     rest: Moment,
     rests: u32,
-    /// When members were last asked in vain, and what [`super::table::Table::openings`] was then.
+    /// When the last search for block numbers failed, and the value of [`super::table::Table::openings`] at that time.
     failed: Moment,
     openings: u64,
-    /// Everybody has answered, and nobody has anything.
+    /// True if the last search found that every block number has an owner and none can be spared.
     is_full: bool,
     due: Option<Moment>,
-    /// The last question of each node that was answered by a gift, and the gift.
+    /// For each node, the id of its last granted request and the block numbers granted. A repeated request gets the same
+    /// answer.
     given: BTreeMap<Peer, (u64, Vec<Extent>)>,
 }
 
-/// A question that is open.
+/// An open request for block numbers.
 #[derive(Debug)]
 struct Question {
     number: u64,
     below: u16,
-    /// Who is asked now, how often it was, and until when it may answer.
+    /// The member that is being asked, the number of attempts so far, and the deadline for its answer.
     asked: Option<Peer>,
     tries: u32,
     due: Moment,
-    /// How many numbers those have who cannot spare any. One that does not answer counts as having none.
+    /// For each member that cannot spare any block numbers, how many it owns. A member that does not answer counts as owning
+    /// none.
     answers: BTreeMap<Peer, u16>,
 }
 
 impl Demand {
-    /// Takes no gift for what was asked so far.
+    /// Cancels the open request, so that late answers to it are not accepted.
     pub(super) fn close(&mut self) {
         self.question = None;
     }
@@ -65,12 +69,13 @@ impl Demand {
 }
 
 impl Ring {
-    /// Whether a claim waits although all numbers have their nodes, and none can be spared.
+    /// Returns true if the agent is waiting for a block number, but all numbers have owners and none can be spared.
     pub(crate) fn is_full(&self) -> bool {
         self.demand.is_full && !self.claims.is_empty()
     }
 
-    /// Below which number this node needs another one, if it does: for a claim, or because it uses all that it has.
+    /// If this node needs another block number, returns the exclusive upper limit for it. A number is needed if a request of
+    /// the agent cannot be served, or if all owned numbers are in use.
     pub(super) fn need(&self) -> Option<u16> {
         let free = self.free();
         let lacks = |below: &u16| free.and(&Numbers::below(*below)).is_empty();
@@ -79,13 +84,14 @@ impl Ring {
         claimed.or_else(|| is_short.then(|| self.reach()))
     }
 
-    /// The numbers that this node uses are below this: its pools may have no others.
+    /// Returns the smallest power of two above all block numbers in use. The node's address pools may have no blocks beyond
+    /// that limit.
     fn reach(&self) -> u16 {
         let last = self.rights.used.iter().last().unwrap_or_default();
         (last + 1).checked_next_power_of_two().unwrap_or(NUMBERS).min(NUMBERS)
     }
 
-    /// Asks members for numbers, one after the other, beginning with the one that has most.
+    /// Asks members for block numbers one at a time, starting with the member that owns the most.
     pub(super) fn ask(&mut self, env: &mut Env) {
         let now = env.now.moment;
         self.demand.due = None;
@@ -133,24 +139,26 @@ impl Ring {
         self.demand.question = Some(question);
     }
 
-    /// Until when nothing is asked. If pods wait and others have given something up since, the rest is as short as the first one.
+    /// Returns when the backoff ends. If pods are waiting and numbers may have become free since the last failure, the shortest
+    /// backoff applies.
     fn rest(&self) -> Moment {
         let Demand { rest, failed, openings, .. } = self.demand;
         let has_chance = !self.claims.is_empty() && openings != self.table.openings();
         if has_chance { rest.min(failed + FIRST_REST) } else { rest }
     }
 
-    /// The member with most numbers that was not asked yet.
+    /// Returns the member that owns the most block numbers among those not asked yet.
     fn next_owner(&self, question: &Question) -> Option<Peer> {
         let is_open = |(peer, _): &(Peer, u16)| {
             *peer != self.me && !question.answers.contains_key(peer) && self.table.life(peer).is_some()
         };
-        // Nodes that ask at the same time begin with different ones.
+        // Break ties randomly, so that nodes that ask at the same time start with different members.
         let rank = |(peer, held): &(Peer, u16)| (*held, mix(&[question.number, peer.number()]));
         self.table.owned(question.below).into_iter().filter(is_open).max_by_key(rank).map(|(peer, _)| peer)
     }
 
-    /// Everybody was asked in vain. If some numbers are nobody's, a recount finds them.
+    /// Backs off after no member could spare a block number. If some numbers have no owner, schedules a recount to recover
+    /// them.
     fn note_search(&mut self, question: &Question, env: &mut Env) {
         let held = self.rights.mine.and(&Numbers::below(question.below)).count();
         let all: u32 = question.answers.values().chain([&held]).copied().map(u32::from).sum();
@@ -173,7 +181,7 @@ impl Ring {
         promised: Recount,
         env: &mut Env,
     ) {
-        // A node that this one does not know yet asks again.
+        // Ignore a removed or unknown sender. A node that this node does not know yet will repeat its request.
         let is_gone = self.table.gone(&from.peer).is_some_and(|gone| gone >= run);
         if is_gone || self.table.life(&from.peer).is_none() {
             return;
@@ -183,8 +191,8 @@ impl Ring {
             let map = map.clone();
             return env.answer(from, RingMessage::Gift { question, map });
         }
-        // The receiver does not take what was not counted in the last recount that it knows. Until the next one, these numbers are
-        // as good as lost.
+        // The requester rejects numbers that were not counted in the latest recount it knows. If sent anyway, they would be
+        // lost until the next recount.
         let is_counted = |number: &u16| self.table.entry(*number).recount >= promised;
         let counted = self.rights.mine.and(&Numbers::below(below));
         let counted: Numbers = counted.iter().filter(is_counted).collect();

@@ -1,5 +1,5 @@
-//! Out of the mesh: a node leaves, or others forget it. Its last life is on record as forgotten then, and the next recount finds
-//! its numbers.
+//! Removal of nodes from the mesh: a node leaves by itself, or another node removes ("forgets") it. Its last run is then
+//! recorded as removed, and the next recount recovers its block numbers.
 
 use std::collections::BTreeSet;
 
@@ -11,12 +11,12 @@ use crate::env::{Env, Sender, Writes, pause};
 use crate::life::{Peer, Run};
 use crate::{Answer, Moment, Output, Refusal};
 
-/// How many members have to know it, if there are so many.
+/// Number of members that must acknowledge that this node leaves. In a smaller mesh, all members must.
 const ENOUGH: usize = 2;
-/// How long they may take.
+/// How long a leaving node waits for acknowledgments.
 const PATIENCE: Moment = Moment::from_secs(10);
 
-/// This node leaves.
+/// The progress of this node's departure from the mesh.
 #[derive(Debug)]
 pub(super) struct Farewell {
     ticket: u64,
@@ -34,19 +34,19 @@ impl Farewell {
 }
 
 impl Ring {
-    /// Begins to leave.
+    /// Starts to leave the mesh.
     pub(crate) fn begin_to_leave(&mut self, ticket: u64, env: &mut Env) {
         let (due, until) = (env.now.moment, env.now.moment + PATIENCE);
         let witnesses = BTreeSet::new();
         self.farewell = Some(Farewell { ticket, witnesses, tries: 0, due, until, is_over: false });
     }
 
-    /// Whether this node has left.
+    /// Returns true if this node has left the mesh.
     pub(crate) fn has_left(&self) -> bool {
         self.farewell.as_ref().is_some_and(|farewell| farewell.is_over)
     }
 
-    /// Goes on to leave, until enough members know of it.
+    /// Repeats the leave announcement until enough members have acknowledged it or the timeout expires.
     pub(super) fn leave(&mut self, env: &mut Env) {
         let Some(farewell) = self.farewell.as_mut().filter(|farewell| !farewell.is_over) else { return };
         let now = env.now.moment;
@@ -71,7 +71,8 @@ impl Ring {
         }
     }
 
-    /// Forgets another node. `listener` is whom it still answers, if it does.
+    /// Removes another node from the mesh. If the node is still reachable, `listener` describes who reaches it, and the removal
+    /// is refused.
     pub(crate) fn forget(
         &mut self,
         name: &NodeName,

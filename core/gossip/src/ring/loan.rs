@@ -1,4 +1,5 @@
-//! Single addresses on loan: a pod that moves keeps its address, which stays in its owner's block.
+//! Loans of single addresses. A pod that moves to another node keeps its address: the new node borrows it from the node that
+//! owns the block.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -11,35 +12,36 @@ use super::state::Ring;
 use crate::env::{Env, Sender, Writes, pause};
 use crate::{Answer, Moment, Output, Refusal};
 
-/// How long the owner may take to answer.
+/// How long a borrower waits for the owner of an address to answer.
 const PATIENCE: Moment = Moment::from_secs(5);
-/// How many wishes of others may wait for the agent.
+/// Maximum number of loan requests from other nodes that can wait for the agent's decision.
 const MAX_REQUESTS: usize = 1024;
-/// How often an owner asks whether its loans still stand: borrowers may have lost their state.
+/// Interval at which an owner checks that its lent addresses are still in use, because a borrower may have lost its state.
 const CHECK: Moment = Moment::from_secs(3600);
-/// How often a borrower says that an address is free, if nobody answers.
+/// Interval at which a borrower repeats that it returns an address, until the owner acknowledges.
 const REMINDER: Moment = Moment::from_secs(10);
-/// How long a borrowed address may be without its pod, which is about to begin.
+/// How long a borrowed address may stay unused while its pod is starting.
 const VACANCY: Moment = Moment::from_secs(30);
 
-/// Loans that are under way.
+/// Pending loan requests and the timers for loans.
 #[derive(Debug, Default)]
 pub(super) struct Loans {
-    /// What this node has asked for, by question.
+    /// This node's requests to borrow an address, by request id.
     wishes: BTreeMap<u64, Wish>,
-    /// What others have asked for, by question, until the agent has answered.
+    /// Other nodes' requests that wait for the agent's decision, by request id.
     requests: BTreeMap<u64, Request>,
-    /// When owners are told again of what is returned, and borrowers asked again.
+    /// When to next repeat unacknowledged returns to owners (`reminder`), and when to next check loans with borrowers
+    /// (`check`).
     reminder: Option<Moment>,
     check: Option<Moment>,
-    /// Pods with borrowed addresses may be gone without a word.
+    /// True if pods with borrowed addresses may have disappeared without notice, as after a reboot.
     must_check_own: bool,
-    /// The borrowed addresses that no pod had when this was last looked at, and when it is again.
+    /// The borrowed addresses that no pod used at the last check, and the time of the next check.
     vacant: BTreeSet<Place>,
     look: Option<Moment>,
 }
 
-/// An address that this node wants to borrow.
+/// This node's request to borrow an address.
 #[derive(Debug)]
 struct Wish {
     ticket: u64,
@@ -50,7 +52,7 @@ struct Wish {
     until: Moment,
 }
 
-/// An address that another node wants to borrow.
+/// Another node's request to borrow an address.
 #[derive(Debug)]
 struct Request {
     from: Sender,
@@ -59,7 +61,8 @@ struct Request {
 }
 
 impl Loans {
-    /// Has borrowed addresses given back that no pod has, once the agent has said which these are.
+    /// Schedules the return of borrowed addresses that no pod uses. It happens once the agent has reported the addresses in
+    /// use.
     pub(super) fn check_own(&mut self) {
         self.must_check_own = true;
     }
@@ -71,7 +74,7 @@ impl Loans {
 }
 
 impl Ring {
-    /// Tells the agent of all loans again, so that it gives none of these addresses to a pod of its own.
+    /// Reports all existing loans to the agent again, so that it does not assign the lent addresses to local pods.
     pub(crate) fn repeat_loans(&self, env: &mut Env) {
         for (place, lent) in &self.rights.lent {
             if let Some(network) = lent.network.clone() {
@@ -80,14 +83,14 @@ impl Ring {
         }
     }
 
-    /// A pod moves here with an address of another node.
+    /// Requests to borrow another node's address for a pod that moves to this node.
     pub(crate) fn borrow(&mut self, ticket: u64, network: NetworkName, place: Place, env: &mut Env) {
         let now = env.now.moment;
         let wish = Wish { ticket, network, place, tries: 0, due: now, until: now + PATIENCE };
         self.loans.wishes.insert(env.random.number(), wish);
     }
 
-    /// The pod with such an address is gone.
+    /// Starts to return a borrowed address after its pod is gone.
     pub(crate) fn give_back(&mut self, place: Place, env: &mut Env) {
         let unknown = Borrowed { question: 0, is_returned: true };
         self.rights.borrowed.entry(place).or_insert(unknown).is_returned = true;
@@ -95,11 +98,12 @@ impl Ring {
         env.write(Writes::Now);
     }
 
-    /// The agent lends an address, or it does not.
+    /// Applies the agent's decision on a loan request, and answers the borrower.
     pub(crate) fn lend(&mut self, question: u64, is_granted: bool, env: &mut Env) {
-        // The loans that it was told of again need no answer.
+        // Loans that `repeat_loans` reported again have no pending request and need no answer.
         let Some(Request { from, network, place }) = self.loans.requests.remove(&question) else { return };
-        // It may have given the number away since it was asked, or lent the address to another node that asked at the same time.
+        // Since the request arrived, this node may have transferred the block number, or lent the address to another node that
+        // asked at the same time.
         let is_mine = self.rights.mine.contains(place.number);
         let is_free = self.rights.lent.get(&place).is_none_or(|lent| lent.borrower == from.peer);
         let is_lent = is_granted && is_mine && is_free;
@@ -113,7 +117,7 @@ impl Ring {
         env.answer(from, RingMessage::Lent { question, is_granted: is_lent });
     }
 
-    /// Asks again what was not answered.
+    /// Runs the loan timers: repeats unanswered messages, returns unused addresses and checks existing loans.
     pub(super) fn keep_loans(&mut self, env: &mut Env) {
         self.ask_owners(env);
         let now = env.now.moment;
@@ -142,7 +146,8 @@ impl Ring {
         }
     }
 
-    /// Gives addresses back that no pod has taken: whoever wanted one has given up.
+    /// Returns borrowed addresses to their owners if no pod used them in two consecutive checks. The pod's start was probably
+    /// abandoned.
     fn return_vacant(&mut self, env: &mut Env) {
         let now = env.now.moment;
         if now < self.knows_guests_from {
@@ -168,7 +173,7 @@ impl Ring {
             let message = format!("the owner of {} does not answer", wish.place.address);
             let answer = Err(Refusal::NoAnswer(message));
             env.report(Output::Answered { ticket: wish.ticket, answer });
-            // A late answer ends the loan again.
+            // The owner may still grant the loan after the timeout, so mark the address to be returned.
             let returned = Borrowed { question, is_returned: true };
             self.rights.borrowed.entry(wish.place).or_insert(returned);
             self.loans.reminder = Some(now);
@@ -183,10 +188,10 @@ impl Ring {
         }
     }
 
-    /// Tells owners which of their addresses are free again.
+    /// Notifies the owners of the addresses that this node returns.
     fn remind_owners(&mut self, env: &mut Env) {
         let (table, me) = (&self.table, self.me);
-        // If the number is this node's now, or nobody's, there is nobody to tell.
+        // If the block number now belongs to this node or to no node, there is no owner to notify.
         self.rights.borrowed.retain(|place, borrowed| {
             let owner = table.entry(place.number).owner;
             !borrowed.is_returned || owner != me && table.life(&owner).is_some()
@@ -208,7 +213,7 @@ impl Ring {
         let is_mine = self.rights.mine.contains(place.number);
         match self.rights.lent.get(&place) {
             _ if !is_mine => {}
-            // The answer was lost, or the borrower has lost its state.
+            // A repeated request: the answer was lost, or the borrower has lost its state.
             Some(lent) if lent.borrower == from.peer && lent.question == question => {
                 env.answer(from, RingMessage::Lent { question, is_granted: true });
             }
@@ -240,7 +245,8 @@ impl Ring {
     }
 
     pub(super) fn hear_return(&mut self, from: Sender, question: u64, place: Place, env: &mut Env) {
-        // It may have given up before the agent has answered, which then has lent the address to nobody.
+        // The borrower may have given up before the agent decided. End the loan, so that the agent does not keep the address
+        // reserved.
         if let Some(Request { network, place, .. }) = self.loans.requests.remove(&question)
             && !self.rights.lent.contains_key(&place)
             && !self.loans.requests.values().any(|other| other.place == place)

@@ -1,4 +1,4 @@
-//! What nodes say to each other about the ring.
+//! Messages that nodes exchange about the ring, which assigns address blocks to nodes.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,57 +8,59 @@ use tartan_model::NetworkName;
 use super::table::{Extent, Facts, Recount};
 use crate::life::{LATEST, Life, Run};
 
-/// An address, and the number of the ring that it belongs to.
+/// An address and the number of the block that contains it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Place {
     pub(crate) number: u16,
     pub(crate) address: IpAddr,
 }
 
-/// A message about the ring. New ones come at the end.
+/// A message about block ownership or membership. Add new variants at the end, because the order defines the wire format.
 ///
-/// `runs` is the hash of all runs that the sender knows; `facts` are these runs, unless the receiver knows the same.
+/// `runs` is the hash of all node runs (incarnations) that the sender knows. `facts` lists these runs, and is omitted if the
+/// receiver has the same hash.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum RingMessage {
-    /// A node wants its run to be on record. One that `is_new` has no state: whatever its name had is nobody's.
+    /// Asks the receiver to register the sender's run. If `is_new` is true, the sender has no saved state, so any block numbers
+    /// held under its name have no owner.
     Register { life: Life, is_new: bool, runs: u64 },
-    /// It is. `gone` is its last life that was forgotten.
+    /// Confirms a registration. `gone` is the registering node's latest run that was removed from the mesh.
     Registered { run: Run, gone: Option<Run>, promised: Recount, facts: Option<Facts> },
-    /// Another machine has its name, and answers.
+    /// Rejects a registration because another running machine has the same name.
     NameInUse { run: Run, holder: Option<SocketAddr> },
-    /// A node asks for so many numbers below `below`. What it gets must have been counted in `promised` or later.
+    /// Asks for up to `most` block numbers below `below`. They must have been counted in recount `promised` or a later one.
     Ask { question: u64, run: Run, most: u16, below: u16, promised: Recount },
-    /// The numbers of these extents are the receiver's.
+    /// Transfers the block numbers in `map` to the receiver.
     Gift { question: u64, map: Vec<Extent> },
-    /// There is nothing to spare of so many numbers.
+    /// Refuses a request for block numbers: the sender owns `held` of them and can spare none.
     NoGift { question: u64, held: u16 },
-    /// A node counts again who has what.
+    /// Asks the receiver which block numbers it owns, as part of a recount.
     Count { question: u64, recount: Recount, runs: u64, facts: Option<Facts> },
-    /// The receiver's runs are needed to answer.
+    /// Asks the node that runs a recount for its list of runs, which the sender needs before it can answer.
     AskRuns { question: u64 },
-    /// The answer: what the sender has, and who has what as far as it was counted. `guests` are addresses that its pods have in
-    /// numbers of others.
+    /// Answers a recount. `map` has the sender's block numbers and all others that it knows were counted. `guests` are the
+    /// addresses that the sender's pods use in other nodes' blocks.
     Counted { question: u64, run: Run, facts: Option<Facts>, map: Vec<Extent>, guests: Vec<Place> },
-    /// A later recount was answered before.
+    /// Rejects a recount because the sender has already answered a later one.
     Outnumbered { question: u64, promised: Recount },
-    /// A pod moves to the sender with an address of the receiver.
+    /// Asks to borrow one of the receiver's addresses for a pod that moves to the sender.
     Borrow { question: u64, network: NetworkName, place: Place },
-    /// It may, or not.
+    /// Grants or refuses a [`RingMessage::Borrow`] request.
     Lent { question: u64, is_granted: bool },
-    /// The sender does not use the address any more. 0 stands for a question that it does not know.
+    /// Returns a borrowed address. `question` is the id of the loan request, or 0 if the sender does not know it.
     Return { question: u64, place: Place },
-    /// That is noted.
+    /// Acknowledges a [`RingMessage::Return`].
     Returned { place: Place },
-    /// Is the address still in use? If not, the answer is [`RingMessage::Return`].
+    /// Asks a borrower whether it still uses an address. If not, the borrower answers with [`RingMessage::Return`].
     CheckLoan { question: u64, place: Place },
-    /// The sender leaves the mesh; this run of it is the last.
+    /// Announces that the sender leaves the mesh, and that `run` is its last run.
     Leave { run: Run },
-    /// That is on record.
+    /// Acknowledges a [`RingMessage::Leave`].
     Left { run: Run },
 }
 
 impl RingMessage {
-    /// Whether its numbers are ones that a node can go on from.
+    /// Returns true if the message's counters and timestamps are below [`LATEST`], so that they can still be incremented.
     pub(crate) fn is_sound(&self) -> bool {
         let is_sound = |recount: &Recount| recount.round < LATEST;
         match self {

@@ -1,15 +1,18 @@
-//! The ring: which node may hand out the addresses of which block, without a store and in a partition, too.
+//! The ring: decides which node may allocate addresses from which block. It needs no central store, and stays safe during a
+//! network partition.
 //!
-//! It has [`crate::NUMBERS`] numbers. A number belongs to one node, with one block of each pool of each network. The right to use
-//! it is on that node's disk only; gossip merely says whom to ask.
+//! The ring has [`crate::NUMBERS`] block numbers. Each number belongs to one node, and stands for one block in each pool of
+//! each network. Only the owner's disk records the right to use a number. Gossip only tells other nodes whom to ask.
 //!
-//! - A node gives numbers away: it erases its right, then sends the gift, which answers one question that the receiver has open.
-//! - One number, its home, is never given away. It is certain when the machine starts again.
-//! - What nobody has any more comes back by a recount: every member says for good what it has, and the rest belongs to the
-//!   node that asked.
-//! - Before it gets anything, a node is on record at two members, or at all there are. So a recount finds it.
+//! - To transfer numbers, a node first gives up its ownership and then sends a *gift*, which answers one open request of the
+//!   receiver.
+//! - A node never transfers its *home* number, so it can rely on owning that number after a reboot.
+//! - A *recount* recovers numbers that have no owner. Every member durably declares which numbers it owns, and the rest go to
+//!   the node that started the recount.
+//! - A node gets no numbers until it is registered with two members, or with all members of a smaller mesh. This ensures that
+//!   every recount includes the node.
 //!
-//! Whatever a message depends on is on the disk before it leaves: see [`crate::env::Writes`].
+//! The state that a message depends on is written to disk before the message is sent: see [`crate::env::Writes`].
 
 mod claim;
 mod gift;

@@ -1,4 +1,4 @@
-//! Sets of the ring's numbers.
+//! A bit set of block numbers.
 
 use std::ops::Range;
 
@@ -9,7 +9,7 @@ use crate::NUMBERS;
 const BITS: u16 = 64;
 const WORDS: usize = 64;
 
-/// A set of numbers, a bit each. It is written as ranges: the first number, and how many.
+/// A set of block numbers, with one bit per number. It is serialized as ranges of (first number, count).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<(u16, u16)>", into = "Vec<(u16, u16)>")]
 pub(crate) struct Numbers([u64; WORDS]);
@@ -21,7 +21,7 @@ impl Default for Numbers {
 }
 
 impl Numbers {
-    /// All numbers below one.
+    /// Returns the set of all numbers below `end`.
     pub(crate) fn below(end: u16) -> Numbers {
         let words = std::array::from_fn(|at| {
             let first = u16::try_from(at).unwrap_or(u16::MAX).saturating_mul(BITS);
@@ -37,7 +37,7 @@ impl Numbers {
         self.0.get(usize::from(number / BITS)).is_some_and(|word| (word >> (number % BITS)) & 1 == 1)
     }
 
-    /// Adds a number, if it is one of the ring.
+    /// Adds a number. A number outside the ring is ignored.
     pub(crate) fn insert(&mut self, number: u16) {
         if let Some(word) = self.0.get_mut(usize::from(number / BITS)) {
             *word |= 1 << (number % BITS);
@@ -63,7 +63,7 @@ impl Numbers {
         self.iter().next()
     }
 
-    /// The numbers in ascending order.
+    /// Returns the numbers in ascending order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = u16> {
         let words = (0..NUMBERS).step_by(WORDS).zip(&self.0).filter(|(_, word)| **word != 0);
         words.flat_map(|(first, word)| {
@@ -71,17 +71,17 @@ impl Numbers {
         })
     }
 
-    /// The numbers that are in both.
+    /// Returns the intersection of the two sets.
     pub(crate) fn and(&self, other: &Numbers) -> Numbers {
         self.join(other, |one, other| one & other)
     }
 
-    /// The numbers that are in one or the other.
+    /// Returns the union of the two sets.
     pub(crate) fn or(&self, other: &Numbers) -> Numbers {
         self.join(other, |one, other| one | other)
     }
 
-    /// The numbers that are not in the other.
+    /// Returns the numbers in this set that are not in `other`.
     pub(crate) fn without(&self, other: &Numbers) -> Numbers {
         self.join(other, |one, other| one & !other)
     }
@@ -92,7 +92,8 @@ impl Numbers {
         joined
     }
 
-    /// What to give away of these: half of the largest aligned range, but at most so many numbers, from its end.
+    /// Chooses the numbers to transfer to another node: the upper half of the largest aligned range in this set, limited to the
+    /// last `most` numbers.
     pub(crate) fn share(&self, most: u16) -> Option<Range<u16>> {
         let has = |first: u16, size: u16| (first..first + size).all(|number| self.contains(number));
         let (first, size) = (0..=NUMBERS.ilog2()).rev().find_map(|bits| {

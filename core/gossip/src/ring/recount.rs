@@ -1,8 +1,9 @@
-//! Counting again who has which number, to find those that nobody has: after a node was forgotten, or when nobody has any to
-//! give.
+//! Recounts, which recover block numbers that have no owner. A recount runs after a node was removed, or when no member can
+//! spare a number.
 //!
-//! Every member says for good what it has, and takes nothing that was given before. What nobody claims belongs to the node that
-//! counts. If somebody does not answer, the recount waits, and costs nothing: all go on with what they have.
+//! Every member durably declares which numbers it owns, and promises to reject transfers that were sent before the recount.
+//! Unclaimed numbers go to the node that runs the recount. If a member does not answer, the recount waits, and all nodes keep
+//! using the numbers that they own.
 
 use std::collections::BTreeMap;
 
@@ -16,32 +17,34 @@ use crate::life::{Life, Peer, Run};
 use crate::rumor::Spread;
 use crate::{Moment, NUMBERS};
 
-/// A recount begins within this time, so that those who need one at the same time do not chase each other.
+/// Maximum random delay before a recount starts, so that nodes that need one at the same time do not keep superseding each
+/// other's recounts.
 const SPAN: Moment = Moment::from_secs(5);
-/// Who has answered a recount leaves it this time to end.
+/// How long a node waits after answering another node's recount before it may start its own.
 const COURTESY: Moment = Moment::from_secs(30);
 
-/// The recount of this node, and the next one.
+/// This node's running recount, and the schedule of its next one.
 #[derive(Debug, Default)]
 pub(super) struct Recounts {
     count: Option<Count>,
     planned: Option<Moment>,
-    /// None begins before this.
+    /// The earliest time at which this node may start a recount.
     rest: Moment,
-    /// The highest one that others told of.
+    /// The highest recount round that other nodes have reported.
     highest: u64,
 }
 
-/// A recount that this node has begun.
+/// A running recount that this node started.
 #[derive(Debug)]
 struct Count {
     question: u64,
     recount: Recount,
-    /// The nodes that were forgotten when it began. If another one is, it begins again: that one's answer may be missing.
+    /// The number of node removals when the recount started. After another removal the recount restarts, because the removed
+    /// node's answer may be missing.
     farewells: u64,
-    /// The lives that have answered.
+    /// The nodes that have answered, each with the run (incarnation) in which it answered.
     answered: BTreeMap<Peer, Run>,
-    /// Addresses that pods of others have in numbers of which nothing is known yet.
+    /// Borrowed addresses that other nodes' pods use, with the borrower. They may lie in blocks whose owner is not known yet.
     guests: BTreeMap<Place, Peer>,
     tries: u32,
     due: Moment,
@@ -49,19 +52,19 @@ struct Count {
 }
 
 impl Recounts {
-    /// Has a recount begin soon.
+    /// Schedules a recount after a short random delay.
     pub(super) fn plan(&mut self, env: &mut Env) {
         let soon = env.now.moment + env.random.time(SPAN);
         self.planned.get_or_insert(soon.max(self.rest));
     }
 
-    /// No recount begins before this.
+    /// Prevents this node from starting a recount before `time`.
     pub(super) fn rest_until(&mut self, time: Moment) {
         self.rest = self.rest.max(time);
         self.planned = self.planned.map(|planned| planned.max(self.rest));
     }
 
-    /// Gives the current one up.
+    /// Aborts the running recount.
     pub(super) fn abandon(&mut self) {
         self.count = None;
     }
@@ -72,7 +75,7 @@ impl Recounts {
 }
 
 impl Ring {
-    /// Begins what is due, and asks those again that have not answered.
+    /// Starts a scheduled recount if it is due, and repeats the request to members that have not answered.
     pub(super) fn count(&mut self, env: &mut Env) {
         let now = env.now.moment;
         if !self.is_member() {
@@ -100,11 +103,11 @@ impl Ring {
             count.tries += 1;
         }
         self.recounts.count = Some(count);
-        // Gossip may have confirmed the last answer.
+        // A membership update received by gossip may have made the last answer valid.
         self.end_count(env);
     }
 
-    /// Whether a number is said to belong to a node that was forgotten.
+    /// Returns true if a block number is assigned to a node that is no longer in the mesh.
     fn has_orphans(&self) -> bool {
         self.table.entries().any(|(_, entry)| self.table.life(&entry.owner).is_none())
     }
@@ -129,7 +132,7 @@ impl Ring {
         self.end_count(env);
     }
 
-    /// Ends the recount once every member has answered: what nobody has said to have is this node's.
+    /// Finishes the recount once every member has answered. This node then takes all unclaimed block numbers.
     fn end_count(&mut self, env: &mut Env) {
         let has_all = |count: &mut Count| {
             count.farewells == self.table.farewells()
@@ -170,12 +173,13 @@ impl Ring {
             return env.answer(from, RingMessage::Outnumbered { question, promised });
         }
         match facts {
-            // Who counts must not know of a life, or of one that was forgotten, that this node does not know.
+            // Before answering, this node must learn every run and every removal that the counting node knows.
             None if self.table.runs() != runs => return env.answer(from, RingMessage::AskRuns { question }),
             None => {}
             Some(facts) => self.merge(facts, Spread::Now, env),
         }
-        // It may have heard only now that it was forgotten.
+        // The merge may have revealed that this node was removed. The agent then needs time to report its borrowed addresses
+        // again.
         if env.now.moment < self.knows_guests_from {
             return;
         }
@@ -227,7 +231,7 @@ impl Ring {
         }
     }
 
-    /// The members that a recount waits for, and for how long.
+    /// Returns the members that have not answered the running recount, and how long the recount has waited.
     pub(crate) fn missing_answers(&self, now: Moment) -> (Vec<&Life>, Moment) {
         let Some(count) = &self.recounts.count else { return (Vec::new(), Moment::ZERO) };
         let missing = self.table.lives().iter().filter(|(peer, life)| !count.has(peer, life));
@@ -236,7 +240,7 @@ impl Ring {
 }
 
 impl Count {
-    /// Whether a node has answered in this life.
+    /// Returns true if the node has answered in its current run (incarnation).
     fn has(&self, peer: &Peer, life: &Life) -> bool {
         self.answered.get(peer) == Some(&life.run)
     }

@@ -1,6 +1,7 @@
-//! Getting on record: a node gets nothing, and gives nothing, before two members know its run, or all there are.
+//! Registration of a node with the mesh. A node neither receives nor transfers block numbers until two members know its current
+//! run (incarnation), or all members of a smaller mesh.
 //!
-//! So a recount finds every member, even if one node loses its disk.
+//! This ensures that a recount includes every member, even if one node loses its disk.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -14,19 +15,19 @@ use crate::life::{Life, Peer, Run};
 use crate::rumor::Spread;
 use crate::wire::Message;
 
-/// How many members are enough, and how many are asked at a time if those do not answer.
+/// Number of members that must confirm a registration, and number of members that are asked in each retry.
 const ENOUGH: usize = 2;
 const ASKED: usize = 4;
 
-/// How far this node is on record.
+/// The progress of this node's registration.
 #[derive(Debug, Default)]
 pub(super) struct Registration {
-    /// Those who know its run.
+    /// The members that have confirmed this node's current run.
     witnesses: BTreeSet<Peer>,
     tries: u32,
     due: Moment,
     since: Moment,
-    /// Another machine has its name.
+    /// The error message, if the registration was refused because another machine has this node's name.
     refusal: Option<String>,
 }
 
@@ -37,7 +38,7 @@ impl Registration {
 }
 
 impl Ring {
-    /// Begins another life, above all that is known of this node's earlier ones.
+    /// Starts a new run (incarnation) of this node, with a timestamp later than all its known earlier runs.
     pub(super) fn begin_run(&mut self, env: &mut Env) {
         let known = [self.table.life(&self.me).map(|life| life.run), self.table.gone(&self.me)];
         let latest = known.into_iter().flatten().chain([self.rights.run]).map(|run| run.ms).max();
@@ -56,12 +57,12 @@ impl Ring {
         (!self.is_member() && !self.addresses.is_empty()).then_some(self.registration.due)
     }
 
-    /// There are other contacts to ask now.
+    /// Retries the registration immediately, because the list of contacts has changed.
     pub(crate) fn restart_registration(&mut self, now: Moment) {
         (self.registration.due, self.registration.tries) = (now, 0);
     }
 
-    /// Asks members to put this node on record.
+    /// Asks members to register this node.
     pub(super) fn register(&mut self, contacts: &[SocketAddr], env: &mut Env) {
         self.become_member(env);
         if self.is_member() || self.addresses.is_empty() || env.now.moment < self.registration.due {
@@ -82,9 +83,10 @@ impl Ring {
         *tries += 1;
     }
 
-    /// Becomes a member if enough others know this node. One that was a member before and knows of nobody else needs no answer.
+    /// Makes this node a member once enough nodes have confirmed its registration. A former member that knows no other nodes
+    /// needs no confirmation.
     fn become_member(&mut self, env: &mut Env) {
-        // Looking at every node for each message takes long in a large mesh.
+        // Return early, because checking every node for each message is slow in a large mesh.
         if self.is_member() {
             return;
         }
@@ -104,7 +106,7 @@ impl Ring {
         self.publish(env);
     }
 
-    /// The answer to another machine that wants this node's name.
+    /// Returns the refusal to send if another machine tries to register with this node's name.
     pub(crate) fn refuse_namesake(&self, life: &Life) -> Option<RingMessage> {
         let own = self.life();
         let is_this = life.node == own.node && life.is_at(&own);
@@ -135,7 +137,8 @@ impl Ring {
             let holder = holder.addresses.first().copied();
             return env.answer(from, RingMessage::NameInUse { run, holder });
         }
-        // The node has lost its disk, or is another one. An old copy of the disk, or the other node, has to hear of that.
+        // The registering node has lost its disk, or is a different node with the same name. Mark the previous run as removed,
+        // so that the other node, or one started from an old copy of the disk, learns that it was replaced.
         let is_replaced = |holder: &&Life| is_new || holder.node != life.node;
         let replaced = holder.filter(is_replaced).filter(|holder| holder.run.as_member() < run);
         let replaced = replaced.map(|holder| holder.run.as_member());
@@ -167,7 +170,7 @@ impl Ring {
         facts.gone.extend(gone.map(|gone| (self.me, gone)));
         self.rights.promised = self.rights.promised.max(promised);
         self.merge(facts, Spread::Now, env);
-        // Otherwise it has heard that this life is over, and has begun another.
+        // If the run has changed, the merge revealed that the registered run is obsolete, and this node has started a new one.
         if run == self.rights.run {
             self.registration.witnesses.insert(from.peer);
             (self.registration.due, self.registration.tries) = (env.now.moment, 0);
@@ -187,12 +190,12 @@ impl Ring {
         }
     }
 
-    /// Why this node is not let in: another machine has its name.
+    /// Returns the error message if the registration was refused because another machine has this node's name.
     pub(crate) fn refusal(&self) -> Option<&str> {
         self.registration.refusal.as_deref()
     }
 
-    /// Those that do not know this node's run yet, and how long it has waited.
+    /// Returns the nodes that have not confirmed this node's registration, and how long this node has waited.
     pub(crate) fn missing_witnesses(&self, now: Moment) -> (Vec<&Life>, Moment) {
         let is_missing = |life: &&Life| {
             let peer = life.peer();

@@ -1,4 +1,4 @@
-//! What only this node knows, and nobody is told: which numbers it may use and give away.
+//! This node's private, persistent record of the block numbers that it may use and transfer. The record is never gossiped.
 
 use std::collections::BTreeMap;
 
@@ -10,73 +10,75 @@ use super::numbers::Numbers;
 use super::table::Recount;
 use crate::life::{Peer, Run};
 
-/// This node's rights. Nothing that is gossiped gives any.
+/// The block numbers and loans that this node holds. Gossiped state never grants ownership.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Rights {
-    /// Its current life.
+    /// This node's current run (incarnation).
     pub(crate) run: Run,
-    /// The life in which it became a member last.
+    /// The run in which this node last became a member.
     pub(crate) since: Option<Run>,
-    /// Whether it has heard everything once: who has which number, and which networks there are.
+    /// True once this node has fully synchronized, so that it knows all block owners and all networks.
     pub(crate) knows_all: bool,
-    /// The number that it never gives away. So it is still this node's when the machine starts again, whatever the disk has lost.
+    /// The block number that this node never transfers. The node therefore still owns it after a reboot, even if the disk has
+    /// lost recent writes.
     pub(crate) home: Option<u16>,
-    /// The numbers that this node may use and give away.
+    /// The block numbers that this node owns.
     pub(crate) mine: Numbers,
-    /// Those of them that it uses.
+    /// The owned block numbers that are in use.
     pub(crate) used: Numbers,
-    /// Those that nobody had at a recount. Pods of a node that was forgotten may still be there, so they are used last.
+    /// The owned block numbers that a recount recovered. Pods of a removed node may still have addresses in them, so they are
+    /// used last.
     pub(crate) found: Numbers,
-    /// The highest recount that it has answered, or heard of when it registered.
+    /// The latest recount that this node has answered, or learned of when it registered.
     pub(crate) promised: Recount,
-    /// Whether it ever gave a number away.
+    /// True if this node has ever transferred a block number to another node.
     pub(crate) has_given: bool,
-    /// Addresses of its numbers that pods on other nodes have.
+    /// Addresses in this node's blocks that are lent to pods on other nodes.
     pub(crate) lent: BTreeMap<Place, Lent>,
-    /// Addresses of others that pods on this node have.
+    /// Addresses in other nodes' blocks that this node has borrowed for its pods.
     pub(crate) borrowed: BTreeMap<Place, Borrowed>,
-    /// How often others took this node for dead while it lived.
+    /// How often other members have wrongly declared this node dead.
     pub(crate) revivals: u32,
 }
 
-/// An address that a pod on another node has.
+/// An address that this node has lent to a pod on another node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Lent {
     pub(crate) borrower: Peer,
-    /// The question by which it was borrowed: a message about an earlier loan does not end this one.
+    /// The id of the loan request. It keeps a message about an earlier loan from ending this one.
     pub(crate) question: u64,
-    /// None if the address was found by a recount.
+    /// The address's network, or `None` if a recount discovered the loan.
     pub(crate) network: Option<NetworkName>,
 }
 
-/// An address that belongs to another node.
+/// An address that this node has borrowed from another node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Borrowed {
     pub(crate) question: u64,
-    /// Its pod is gone, and the owner has to hear of it.
+    /// True if the pod is gone and the owner has not yet acknowledged the return.
     pub(crate) is_returned: bool,
 }
 
 impl Rights {
-    /// The numbers that are lent in parts, or have addresses that others use.
+    /// Returns the block numbers that contain at least one lent address.
     pub(crate) fn lent_numbers(&self) -> Numbers {
         self.lent.keys().map(|place| place.number).collect()
     }
 
-    /// The numbers in which addresses are in use that the agent was not told of.
+    /// Returns the block numbers that contain lent addresses unknown to the agent, because a recount discovered those loans.
     pub(crate) fn unclear_numbers(&self) -> Numbers {
         let unclear = self.lent.iter().filter(|(_, lent)| lent.network.is_none());
         unclear.map(|(place, _)| place.number).collect()
     }
 
-    /// The numbers that may be given away.
+    /// Returns the block numbers that this node may transfer to other nodes.
     pub(crate) fn spare(&self) -> Numbers {
         let mut spare = self.mine.without(&self.used).without(&self.lent_numbers());
         self.home.into_iter().for_each(|home| spare.remove(home));
         spare
     }
 
-    /// After a start of the machine only the home number is certain.
+    /// Gives up all block numbers except the home number. After a reboot, only the ownership of that number is certain.
     pub(crate) fn keep_home(&mut self) {
         self.mine = self.home.into_iter().collect();
         self.used = Numbers::default();
@@ -84,7 +86,8 @@ impl Rights {
         self.lent.retain(|place, _| Some(place.number) == self.home);
     }
 
-    /// This node was forgotten: others may have all that it had. Its pods go on.
+    /// Gives up all block numbers after this node was removed from the mesh, because other nodes may own them now. The node's
+    /// pods keep running.
     pub(crate) fn lose_all(&mut self) {
         self.home = None;
         for numbers in [&mut self.mine, &mut self.used, &mut self.found] {

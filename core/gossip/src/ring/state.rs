@@ -1,4 +1,5 @@
-//! The ring as one node knows it, and the rules that hold whatever it hears.
+//! [`Ring`], one node's state for block ownership and membership: startup, message dispatch, and reactions to gossip about the
+//! node itself.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -22,29 +23,30 @@ use crate::rumor::Spread;
 use crate::saved::{Entries, encode};
 use crate::{Moment, NUMBERS, Output, Own};
 
-/// How long a node whose machine has started waits for a first answer before it uses its home number: long enough to hear that it
-/// was forgotten.
+/// How long a node waits after a reboot for a first answer before it uses its home block number. This is long enough to learn
+/// that the node was removed from the mesh.
 const CAUTION: Moment = Moment::from_secs(3);
-/// How long after the start of a machine no recount begins. Members that an old disk does not know have called by then.
+/// How long a node waits after a reboot before it may start a recount. By then, members that are missing from an outdated disk
+/// have contacted the node.
 const ACQUAINTANCE: Moment = Moment::from_secs(10);
-/// How long the agent may take to say which addresses of others its pods have.
+/// How long the agent has to report which addresses its pods use in other nodes' blocks.
 const STOCKTAKING: Moment = Moment::from_secs(2);
 
-/// One node's part in the ring.
+/// One node's state for block ownership and membership.
 pub(crate) struct Ring {
     pub(super) own: Own,
     pub(super) me: Peer,
-    /// Where this node takes messages.
+    /// The addresses at which this node receives gossip.
     pub(super) addresses: Vec<SocketAddr>,
     pub(crate) table: Table,
     pub(super) rights: Rights,
-    /// The rights as they are on disk.
+    /// The encoding of `rights` that was last written to disk.
     saved: Vec<u8>,
-    /// Addresses that this node's pods have in numbers of others.
+    /// Addresses that this node's pods use in other nodes' blocks.
     pub(super) guests: BTreeSet<Place>,
-    /// From when on it can say so.
+    /// The time from which `guests` can be considered complete.
     pub(super) knows_guests_from: Moment,
-    /// Until then it hands out no numbers.
+    /// If set, the node allocates no block numbers before this time.
     pub(super) uses_from: Option<Moment>,
     pub(super) claims: Vec<Claim>,
     pub(super) registration: Registration,
@@ -52,7 +54,7 @@ pub(crate) struct Ring {
     pub(super) recounts: Recounts,
     pub(super) loans: Loans,
     pub(super) farewell: Option<Farewell>,
-    /// It has lost numbers that it may have used.
+    /// True if this node has lost block numbers that it may have been using.
     has_lost_rights: bool,
 }
 
@@ -78,7 +80,7 @@ impl Ring {
         }
     }
 
-    /// Founds a mesh: all numbers are this node's.
+    /// Creates the ring of a new mesh, in which this node owns all block numbers.
     pub(crate) fn found(own: Own, env: &mut Env) -> Ring {
         let mut ring = Ring::new(own, Table::default(), Rights::default(), env.now.moment);
         ring.begin_run(env);
@@ -96,7 +98,7 @@ impl Ring {
         ring
     }
 
-    /// Begins without any state.
+    /// Creates an empty ring for a node that joins an existing mesh.
     pub(crate) fn join(own: Own, env: &mut Env) -> Ring {
         let mut ring = Ring::new(own, Table::default(), Rights::default(), env.now.moment);
         ring.knows_guests_from = Moment::MAX;
@@ -104,12 +106,14 @@ impl Ring {
         ring
     }
 
-    /// Goes on with what is on the disk. After a start of the machine that is not certain.
+    /// Restores the ring from disk. After a reboot the saved state may be outdated, so the node keeps only its home block
+    /// number.
     pub(crate) fn resume(own: Own, table: Table, rights: Rights, is_same_boot: bool, env: &mut Env) -> Ring {
         let now = env.now.moment;
         let mut ring = Ring::new(own, table, rights, now);
         ring.knows_guests_from = if ring.rights.knows_all { now + STOCKTAKING } else { Moment::MAX };
-        // The name may be another one now. Whatever the node had under the old one is found by a recount.
+        // The node may have been renamed. If so, remove its old name; a recount recovers the block numbers held under that
+        // name.
         let former = ring.table.life_of(&ring.own.node).filter(|life| life.peer() != ring.me);
         let former = former.map(|life| (life.peer(), life.run.as_member()));
         if let Some((peer, run)) = former {
@@ -134,7 +138,8 @@ impl Ring {
         self.rights.run.is_member
     }
 
-    /// Whether somebody has this node on record. Before that it does not gossip: its name may be another's.
+    /// Returns true if this node is a member, or at least one node has registered it. Until then it does not gossip, because
+    /// another machine may have its name.
     pub(crate) fn is_on_record(&self) -> bool {
         self.is_member() || self.registration.has_witnesses()
     }
@@ -143,28 +148,28 @@ impl Ring {
         self.rights.run
     }
 
-    /// Whether no other node has ever been in this mesh, nor got anything of this one.
+    /// Returns true if this mesh has no other node, and this node has never transferred a block number.
     pub(crate) fn is_alone(&self) -> bool {
         !self.rights.has_given && self.table.lives().keys().all(|peer| *peer == self.me)
     }
 
-    /// Who has a number, as far as that is known.
+    /// Returns the owner of a block number, as far as this node knows.
     pub(crate) fn holder(&self, number: u16) -> Option<NodeId> {
         if self.rights.mine.contains(number) {
             return Some(self.own.node);
         }
-        // Whoever is said to have it here has lost it.
+        // If the table names this node as the owner, the entry is outdated: this node has lost the number.
         let owner = self.table.entry(number).owner;
         self.table.life(&owner).filter(|_| owner != self.me).map(|life| life.node)
     }
 
-    /// Notes where this node takes messages.
+    /// Sets and publishes the addresses at which this node receives gossip.
     pub(crate) fn set_addresses(&mut self, addresses: Vec<SocketAddr>, env: &mut Env) {
         self.addresses = addresses.into_iter().take(MAX_ADDRESSES).collect();
         self.publish(env);
     }
 
-    /// The port by which this node takes messages; 0 if it has no address yet.
+    /// Returns this node's gossip port, or 0 if the node has no address yet.
     pub(crate) fn port(&self) -> u16 {
         self.addresses.first().map_or(0, SocketAddr::port)
     }
@@ -183,29 +188,30 @@ impl Ring {
         self.addresses.iter().any(|own| life.has_address(own.ip()))
     }
 
-    /// Whether this node has an address of the same family.
+    /// Returns true if this node has an address in the same family as `address`.
     pub(crate) fn has_family_of(&self, address: &SocketAddr) -> bool {
         self.addresses.iter().any(|own| own.is_ipv4() == address.is_ipv4())
     }
 
-    /// Notes which addresses this node's pods have in numbers of others.
+    /// Sets the addresses that this node's pods use in other nodes' blocks.
     pub(crate) fn set_guests(&mut self, guests: BTreeSet<Place>) {
         self.guests = guests;
     }
 
-    /// This node knows everything from now on, and its agent all networks: it soon says which addresses of others its pods have.
+    /// Marks this node as fully synchronized. The agent now knows all networks, and soon reports which addresses its pods use
+    /// in other nodes' blocks.
     pub(crate) fn take_stock(&mut self, env: &mut Env) {
         self.rights.knows_all = true;
         self.knows_guests_from = self.knows_guests_from.min(env.now.moment + STOCKTAKING);
         env.write(Writes::Now);
     }
 
-    /// Whether this node has heard everything once.
+    /// Returns true if this node has fully synchronized at least once.
     pub(crate) fn knows_all(&self) -> bool {
         self.rights.knows_all
     }
 
-    /// How often others took this node for dead.
+    /// Returns how often other members have declared this node dead.
     pub(crate) fn revivals(&self) -> u32 {
         self.rights.revivals
     }
@@ -214,12 +220,12 @@ impl Ring {
         self.rights.revivals = revivals;
     }
 
-    /// Whether numbers were lost that this node may have used, since this was last asked.
+    /// Returns true if, since the last call, this node has lost block numbers that it may have been using.
     pub(crate) fn take_loss(&mut self) -> bool {
         mem::take(&mut self.has_lost_rights)
     }
 
-    /// What this node tells of itself.
+    /// Returns the description that this node publishes about itself.
     pub(super) fn life(&self) -> Life {
         let known = self.table.life(&self.me).filter(|known| known.run == self.rights.run);
         Life {
@@ -233,7 +239,7 @@ impl Ring {
         }
     }
 
-    /// Tells the others what has changed of this node.
+    /// Gossips this node's description if it has changed.
     pub(super) fn publish(&mut self, env: &mut Env) {
         let mut life = self.life();
         let known = self.table.life(&self.me);
@@ -248,19 +254,21 @@ impl Ring {
         }
     }
 
-    /// Takes in what others know.
+    /// Merges membership and block ownership received from another node.
     pub(crate) fn merge(&mut self, facts: Facts, spread: Spread, env: &mut Env) {
         self.table.merge(facts, spread, env);
         self.obey(env);
     }
 
-    /// Gossip says something of this node itself that it has to follow.
+    /// Reacts to gossip about this node itself: gives up all block numbers if the node was removed, and starts a new run if the
+    /// current one is obsolete.
     fn obey(&mut self, env: &mut Env) {
         if self.farewell.is_some() {
             return;
         }
         let (run, gone) = (self.rights.run, self.table.gone(&self.me));
-        // Another life of this name has a higher number. It may have been this node's, under a wrong clock.
+        // Look for a later run under this node's name. It may be an earlier run of this same node, started while the clock was
+        // wrong.
         let other = self.table.life(&self.me).filter(|life| life.run > run);
         if run.is_member
             && let Some(other) = other.filter(|other| other.node != self.own.node)
@@ -282,7 +290,8 @@ impl Ring {
         }
     }
 
-    /// Says for good what this node has, and that it accepts nothing that was given before this recount.
+    /// Marks this node's block numbers as counted in `recount`, and promises to reject transfers that were sent before that
+    /// recount.
     pub(super) fn stamp(&mut self, recount: Recount, env: &mut Env) {
         let entry = Entry { recount, step: 0, owner: self.me };
         let is_older = |number: &u16| self.table.entry(*number).recount < recount;
@@ -294,7 +303,7 @@ impl Ring {
         self.rights.promised = recount;
     }
 
-    /// Takes in a message. `answers` tells whether the member of the sender's name answers somebody.
+    /// Handles a ring message. `answers` is true if the failure detector considers the member with the sender's name alive.
     pub(crate) fn hear(&mut self, from: Sender, message: RingMessage, answers: bool, env: &mut Env) {
         if !message.is_sound() {
             env.drops.limit += 1;
@@ -336,7 +345,7 @@ impl Ring {
         }
     }
 
-    /// Does what is due. Contacts are asked as long as no member is known.
+    /// Runs the pending work and due timers. Registration requests go to `contacts` until a member has answered.
     pub(crate) fn advance(&mut self, contacts: &[SocketAddr], env: &mut Env) {
         if self.farewell.is_some() {
             return self.leave(env);
@@ -348,7 +357,7 @@ impl Ring {
         self.keep_loans(env);
     }
 
-    /// When [`Ring::advance`] has something to do.
+    /// Returns when [`Ring::advance`] must be called next.
     pub(crate) fn deadline(&self) -> Option<Moment> {
         if let Some(farewell) = &self.farewell {
             return farewell.deadline();
@@ -363,7 +372,7 @@ impl Ring {
         times.into_iter().flatten().min()
     }
 
-    /// Adds what has to be written to the disk.
+    /// Appends the unsaved changes to `entries`, to be written to disk.
     pub(crate) fn save(&mut self, entries: &mut Entries) {
         self.table.save(entries);
         let rights = encode(&self.rights);

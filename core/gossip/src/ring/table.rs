@@ -1,7 +1,7 @@
-//! What is gossiped of the ring: which nodes live, which were forgotten, and who has each number.
+//! The gossiped part of the ring: the current nodes, the removed nodes, and the owner of each block number.
 //!
-//! Everything has a total order, and merging takes the greater. So the order in which things are heard makes no difference, and
-//! nothing ever falls back. None of it gives a right: see [`super::rights::Rights`].
+//! All values are totally ordered, and a merge keeps the greater one. So the order of messages does not matter, and no value
+//! ever reverts. The table does not grant ownership: see [`super::rights::Rights`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -17,28 +17,28 @@ use crate::rumor::Spread;
 use crate::saved::{Entries, encode};
 use crate::{Moment, NUMBERS};
 
-/// The most nodes: each needs a number of its own.
+/// Maximum number of nodes. Each node needs at least one block number.
 const MAX_NODES: usize = NUMBERS as usize;
-/// The most names that were forgotten. They are remembered for ever, as their nodes may come back.
+/// Maximum number of removed node names. They are kept forever, because a removed node may come back.
 const MAX_FORGOTTEN: usize = 1 << 16;
-/// How many numbers share one of the 256 buckets.
+/// Number of block numbers in each of the 256 hash buckets.
 const SHARING: u16 = NUMBERS / 256;
-/// How long the records of a node stay after it was forgotten. One that lives is back by then.
+/// How long a node's records are kept after the node was removed. A node that is still running rejoins within this time.
 const FAREWELL: Moment = Moment::from_secs(30);
 
-/// The number of a recount. It is above all that the node that began it knew.
+/// The id of a recount. It is greater than every id that the initiating node knew.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Recount {
-    /// 1 when the mesh is founded, 0 where nothing is known.
+    /// The recount's sequence number: 1 when the mesh is founded, and 0 if unknown.
     pub(crate) round: u64,
     pub(crate) by: Peer,
 }
 
-/// Who has a number, as far as that is known.
+/// The last known owner of a block number.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Entry {
     pub(crate) recount: Recount,
-    /// How often it was given away since.
+    /// How often the number was transferred since that recount.
     pub(crate) step: u32,
     pub(crate) owner: Peer,
 }
@@ -54,7 +54,7 @@ impl Entry {
     }
 }
 
-/// Neighbouring numbers with one entry.
+/// A range of consecutive block numbers that have the same entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Extent {
     first: u16,
@@ -63,13 +63,13 @@ pub(crate) struct Extent {
 }
 
 impl Extent {
-    /// Its numbers, as far as they are in the ring.
+    /// Returns the block numbers in this range, cut off at the end of the ring.
     pub(crate) fn numbers(&self) -> Range<u16> {
         self.first..self.first.saturating_add(self.length).min(NUMBERS)
     }
 }
 
-/// A part of the table, as it goes from node to node.
+/// A part of the table, in the form in which nodes exchange it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Facts {
     pub(crate) lives: Vec<Life>,
@@ -83,24 +83,24 @@ impl Facts {
     }
 }
 
-/// Everything that is known.
+/// This node's copy of the gossiped membership and block ownership.
 #[derive(Debug)]
 pub(crate) struct Table {
-    /// The latest life of each node that was not forgotten.
+    /// The latest description of each node that has not been removed.
     lives: BTreeMap<Peer, Life>,
-    /// The last life that was forgotten, of each node.
+    /// For each node that was ever removed, its latest removed run (incarnation).
     gone: BTreeMap<Peer, Run>,
-    /// How often another life was forgotten.
+    /// Counts node removals.
     farewells: u64,
-    /// How often numbers may have become free.
+    /// Counts events that may have freed block numbers.
     openings: u64,
-    /// By number.
+    /// The owner of each block, indexed by block number.
     map: Vec<Entry>,
     hashes: Hashes,
-    /// The hash of all runs, forgotten ones included.
+    /// The combined hash of all node runs, including removed ones.
     runs: u64,
     nodes: BTreeMap<NodeId, Peer>,
-    /// The nodes that have no life any more: the last one if it is known, and since when.
+    /// Recently removed nodes, each with its last description (if known) and the time of removal.
     departed: BTreeMap<NodeId, (Option<Life>, Moment)>,
     unsaved: BTreeSet<Peer>,
     is_map_unsaved: bool,
@@ -137,12 +137,13 @@ impl Table {
         self.gone.get(peer).copied()
     }
 
-    /// Changes when a node is forgotten.
+    /// Returns a counter that increases when a node is removed.
     pub(crate) fn farewells(&self) -> u64 {
         self.farewells
     }
 
-    /// Changes when a node uses less, is forgotten, or has numbers of another one.
+    /// Returns a counter that increases when block numbers may have become free: a node uses fewer, a node is removed, or a
+    /// number changes owner.
     pub(crate) fn openings(&self) -> u64 {
         self.openings
     }
@@ -151,35 +152,37 @@ impl Table {
         &self.hashes
     }
 
-    /// The hash of all runs but those of one node, which knows them.
+    /// Returns the combined hash of all node runs except those of `peer`, which knows its own.
     pub(crate) fn runs_without(&self, peer: Peer) -> u64 {
         let life = self.lives.get(&peer).map_or(0, |life| life.run.hash(peer));
         self.runs ^ life ^ self.gone.get(&peer).map_or(0, |run| farewell(peer, *run))
     }
 
-    /// The hash of all runs.
+    /// Returns the combined hash of all node runs, including removed ones.
     pub(crate) fn runs(&self) -> u64 {
         self.runs
     }
 
-    /// Whether a node may have records: it lives, or was forgotten a moment ago.
+    /// Returns true if a node may have records: it is in the mesh, or was removed only recently.
     pub(crate) fn is_author(&self, node: &NodeId) -> bool {
         self.nodes.contains_key(node) || self.departed.contains_key(node)
     }
 
-    /// The life of the node with this id.
+    /// Returns the description of the node with this id.
     pub(crate) fn life_of(&self, node: &NodeId) -> Option<&Life> {
         self.lives.get(self.nodes.get(node)?)
     }
 
-    /// The records of this node are on disk, whatever has become of it.
+    /// Notes that the disk has records of this node. If the node is not in the mesh, it is treated as recently removed, so that
+    /// its records expire.
     pub(crate) fn expect(&mut self, node: NodeId, now: Moment) {
         if !self.nodes.contains_key(&node) {
             self.departed.entry(node).or_insert((None, now));
         }
     }
 
-    /// The nodes whose records go now: at once if another one has the name, as after the loss of a disk.
+    /// Takes the removed nodes whose records must be deleted now. There is no grace period if another node has taken the name,
+    /// as happens after the loss of a disk.
     pub(crate) fn take_departed(&mut self, now: Moment) -> Vec<NodeId> {
         let lives = &self.lives;
         let is_over = |_: &NodeId, (life, since): &mut (Option<Life>, Moment)| {
@@ -189,18 +192,18 @@ impl Table {
         self.departed.extract_if(.., is_over).map(|(node, _)| node).collect()
     }
 
-    /// When [`Table::take_departed`] has something.
+    /// Returns when [`Table::take_departed`] must be called next.
     pub(crate) fn deadline(&self) -> Option<Moment> {
         self.departed.values().map(|(_, since)| *since + FAREWELL).min()
     }
 
-    /// The nodes that were forgotten a moment ago, and when.
+    /// Returns the recently removed nodes, with the time of removal.
     pub(crate) fn departed(&self) -> impl Iterator<Item = (&Life, Moment)> {
         let lives = self.departed.values().filter_map(|(life, since)| Some((life.as_ref()?, *since)));
         lives.filter(|(life, _)| !self.lives.contains_key(&life.peer()))
     }
 
-    /// How many numbers below this one each node has.
+    /// Returns how many block numbers below `below` each node owns.
     pub(crate) fn owned(&self, below: u16) -> BTreeMap<Peer, u16> {
         let mut owned = BTreeMap::new();
         for Extent { length, entry, .. } in self.extents_below(below) {
@@ -213,23 +216,23 @@ impl Table {
         self.map.get(usize::from(number)).copied().unwrap_or_default()
     }
 
-    /// Who has the numbers below one, as far as that is known.
+    /// Returns the known owners of the block numbers below `end`, as ranges.
     fn extents_below(&self, end: u16) -> Vec<Extent> {
         let known = self.entries().take(usize::from(end)).filter(|(_, entry)| entry.is_known());
         extents(known.map(|(number, entry)| (number, *entry)))
     }
 
-    /// All numbers with their entries.
+    /// Returns all block numbers with their entries.
     pub(crate) fn entries(&self) -> impl Iterator<Item = (u16, &Entry)> {
         (0..).zip(&self.map)
     }
 
-    /// Whether there are not too many nodes for this one.
+    /// Returns true if the node is already known, or can be added without exceeding [`MAX_NODES`].
     pub(crate) fn has_room_for(&self, peer: &Peer) -> bool {
         self.lives.len() < MAX_NODES || self.lives.contains_key(peer)
     }
 
-    /// Notes a life, if it is later than what is known of the node.
+    /// Stores a node's description if it is newer than the known one. Returns true if it was stored.
     pub(crate) fn add_life(&mut self, life: Life, now: Moment) -> bool {
         let peer = life.peer();
         let is_gone = self.gone.get(&peer).is_some_and(|gone| *gone >= life.run);
@@ -258,7 +261,7 @@ impl Table {
         }
     }
 
-    /// Forgets a life and all before it.
+    /// Marks a node's run (incarnation) and all its earlier runs as removed. Returns false if they already were.
     pub(crate) fn forget(&mut self, peer: Peer, run: Run, now: Moment) -> bool {
         let before = self.gone.get(&peer).copied();
         if before.is_some_and(|before| before >= run) {
@@ -278,7 +281,7 @@ impl Table {
         true
     }
 
-    /// Notes who has a number, whatever was known.
+    /// Sets the owner of a block number unconditionally.
     pub(crate) fn set(&mut self, number: u16, entry: Entry) {
         let Some(place) = self.map.get_mut(usize::from(number)) else { return };
         let before = mem::replace(place, entry);
@@ -289,7 +292,7 @@ impl Table {
         self.is_map_unsaved = true;
     }
 
-    /// Takes in what another node knows: of everything the greater.
+    /// Merges another node's facts, keeping the greater of each pair of values.
     pub(crate) fn merge(&mut self, facts: Facts, spread: Spread, env: &mut Env) {
         let now = env.now.moment;
         for (peer, run) in facts.gone {
@@ -325,13 +328,13 @@ impl Table {
         }
     }
 
-    /// Who lives, and who was forgotten.
+    /// Returns all current and all removed nodes, without block ownership.
     pub(crate) fn all_runs(&self) -> Facts {
         let gone = self.gone.iter().map(|(peer, run)| (*peer, *run)).collect();
         Facts { lives: self.lives.values().cloned().collect(), gone, map: Vec::new() }
     }
 
-    /// What is known of these nodes and numbers.
+    /// Returns the facts about the given nodes and block numbers.
     pub(crate) fn facts_of(&self, peers: &BTreeSet<Peer>, numbers: &BTreeSet<u16>) -> Facts {
         Facts {
             lives: peers.iter().filter_map(|peer| self.lives.get(peer)).cloned().collect(),
@@ -340,14 +343,14 @@ impl Table {
         }
     }
 
-    /// The hashes of everything, with the buckets. The numbers of a bucket are one item.
+    /// Returns the bucket and hash of every item in the table. All block numbers in a bucket form one item.
     pub(crate) fn items(&self) -> impl Iterator<Item = (u8, u64)> {
         let lives = self.lives.iter().map(|(peer, life)| (peer.bucket(), life.hash()));
         let gone = self.gone.iter().map(|(peer, run)| (peer.bucket(), farewell(*peer, *run)));
         lives.chain(gone).chain((0..=u8::MAX).map(|bucket| (bucket, self.map_item(bucket))))
     }
 
-    /// Everything whose bucket and hash are wanted.
+    /// Returns the facts whose bucket and hash satisfy `is_wanted`.
     pub(crate) fn facts_where(&self, is_wanted: impl Fn(u8, u64) -> bool) -> Facts {
         let lives = self.lives.iter().filter(|(peer, life)| is_wanted(peer.bucket(), life.hash()));
         let gone = self.gone.iter().filter(|(peer, run)| is_wanted(peer.bucket(), farewell(**peer, **run)));
@@ -366,7 +369,7 @@ impl Table {
         known.fold(0, |sum, (number, entry)| sum ^ entry.hash(number))
     }
 
-    /// Adds what has to be written to the disk.
+    /// Appends the unsaved changes to `entries`, to be written to disk.
     pub(crate) fn save(&mut self, entries: &mut Entries) {
         for peer in mem::take(&mut self.unsaved) {
             entries.push((format!("life/{peer}"), self.lives.get(&peer).map(encode)));
@@ -379,12 +382,12 @@ impl Table {
         }
     }
 
-    /// Whether [`Table::save`] has something.
+    /// Returns true if there are changes for [`Table::save`] to write.
     pub(crate) fn is_unsaved(&self) -> bool {
         self.is_map_unsaved || !self.unsaved.is_empty()
     }
 
-    /// Takes in what is on the disk.
+    /// Loads the facts that were read from disk.
     pub(crate) fn load(&mut self, facts: Facts, now: Moment) {
         for (peer, run) in facts.gone {
             self.forget(peer, run, now);
@@ -399,7 +402,7 @@ impl Table {
     }
 }
 
-/// Joins neighbours.
+/// Merges consecutive block numbers that have equal entries into ranges.
 pub(crate) fn extents(entries: impl Iterator<Item = (u16, Entry)>) -> Vec<Extent> {
     let mut extents: Vec<Extent> = Vec::new();
     for (number, entry) in entries {
@@ -411,18 +414,19 @@ pub(crate) fn extents(entries: impl Iterator<Item = (u16, Entry)>) -> Vec<Extent
     extents
 }
 
-/// Neighbours share a bucket.
+/// Returns the hash bucket of a block number. Consecutive numbers share a bucket.
 fn bucket(number: u16) -> u8 {
     u8::try_from(number / SHARING).unwrap_or(u8::MAX)
 }
 
-/// The numbers of a bucket.
+/// Returns the block numbers in a hash bucket.
 fn numbers(bucket: u8) -> Range<u16> {
     let first = u16::from(bucket) * SHARING;
     first..first + SHARING
 }
 
-/// The hash of a life that was forgotten. That life itself has another one: no revision is so high.
+/// Returns the hash that marks a run as removed. It differs from the hash of the active run, because no revision reaches
+/// `u64::MAX`.
 fn farewell(peer: Peer, run: Run) -> u64 {
     mix(&[run.hash(peer), u64::MAX])
 }
@@ -431,7 +435,7 @@ fn farewell(peer: Peer, run: Run) -> u64 {
 mod tests {
     use super::*;
 
-    /// Otherwise the node itself would never hear of it.
+    /// With equal hashes, a removed node would never learn of its removal.
     #[test]
     fn a_node_that_was_forgotten_has_another_hash_than_one_that_lives() {
         let run = Run { ms: 1, random: 2, is_member: true };

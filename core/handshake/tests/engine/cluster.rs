@@ -1,4 +1,5 @@
-//! Nodes with an engine and a data path each, on a wire that loses, repeats, reorders and replays datagrams.
+//! A simulated cluster. Each node has an engine and a data path, and the network loses, duplicates, reorders and replays
+//! datagrams.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,27 +13,28 @@ use tartan_handshake::{
 use tartan_model::{Encryption, NodeId};
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
-/// Stands for `authentication: nodeKeys` in place of a password file. A password may follow after a space.
+/// A value that tests pass in place of a password file to select `authentication: nodeKeys`. A password may follow after a
+/// space.
 pub(crate) const NODE_KEYS: &str = "node keys";
 const MILLISECOND: Duration = Duration::from_millis(1);
 
-/// What the wire does to handshakes, in percent of the datagrams. Packets of the data path always arrive.
+/// The fault rates of the simulated network, in percent of handshake datagrams. Data path packets always arrive.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Weather {
     pub(crate) loses: u64,
     pub(crate) repeats: u64,
-    /// Sends an old datagram again.
+    /// The rate at which an old datagram is sent again.
     pub(crate) replays: u64,
     pub(crate) slowest: Duration,
 }
 
 pub(crate) const FAIR: Weather = Weather { loses: 0, repeats: 0, replays: 0, slowest: MILLISECOND };
-/// Nobody hears anybody.
+/// A network that loses every handshake datagram.
 pub(crate) const SILENCE: Weather = Weather { loses: 100, repeats: 0, replays: 0, slowest: MILLISECOND };
 pub(crate) const STORM: Weather =
     Weather { loses: 20, repeats: 20, replays: 10, slowest: Duration::from_millis(300) };
 
-/// The keys of a password file, which take long to derive.
+/// Returns the keys of a password file. They are cached, because derivation is slow.
 pub(crate) fn passwords(file: &str) -> PasswordKeys {
     static KEYS: LazyLock<BTreeMap<&str, PasswordKeys>> = LazyLock::new(|| {
         let cluster: ClusterId = "example".parse().unwrap();
@@ -47,37 +49,37 @@ pub(crate) fn passwords(file: &str) -> PasswordKeys {
     }
 }
 
-/// One node.
+/// A simulated node.
 pub(crate) struct Node {
     pub(crate) id: NodeId,
     pub(crate) engine: Engine,
     pub(crate) encryption: Encryption,
     address: SocketAddr,
-    /// What the data path does, by peer.
+    /// The settings that the data path currently applies, by peer.
     data_path: BTreeMap<NodeId, Protection>,
-    /// What it will do, and when.
+    /// Pending data path changes, each with the time at which it takes effect.
     changes: Vec<(Moment, NodeId, Protection)>,
 }
 
 #[derive(Clone)]
 enum Message {
     Handshake(Vec<u8>),
-    /// A packet of the data path, with the keys that sealed it.
+    /// A data path packet, with the SPI and keys that encrypted it, or `None` if it is unencrypted.
     Packet(Option<(u32, [u8; 36], [u8; 36])>),
 }
 
-/// All of them, their wire and their clock.
+/// The simulated nodes, network and clock.
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     pub(crate) now: Moment,
     pub(crate) weather: Weather,
-    /// How often each node sends a packet to each other one.
+    /// Interval at which each node sends a packet to every other node.
     pub(crate) traffic: Option<Duration>,
-    /// Packets that were refused.
+    /// Descriptions of the packets that a receiver dropped.
     pub(crate) refused: Vec<String>,
     next_traffic: Moment,
     wire: BTreeMap<(Moment, u64), (usize, usize, Message)>,
-    /// Every handshake datagram so far.
+    /// All handshake datagrams sent so far.
     sent: Vec<(usize, usize, Message)>,
     random: u64,
 }
@@ -86,7 +88,7 @@ pub(crate) fn address(node: usize) -> SocketAddr {
     SocketAddr::from(([10, 9, 0, u8::try_from(node + 1).unwrap()], 8473))
 }
 
-/// The static key of a node: its first one is 0. No other node has any of them.
+/// Returns a node's static key pair. `key` is 0 for the node's initial key. No two nodes share a key.
 pub(crate) fn identity(node: usize, key: u8) -> Identity {
     Identity::new([u8::try_from(node + 100).unwrap() + 50 * key; 32])
 }
@@ -96,7 +98,7 @@ pub(crate) fn id(node: usize) -> NodeId {
 }
 
 impl Cluster {
-    /// Nodes with the same password file and wish.
+    /// Creates `count` nodes with the same password file and encryption setting.
     pub(crate) fn new(count: usize, file: &str, encryption: Encryption, seed: u64) -> Cluster {
         let mut cluster = Cluster {
             nodes: Vec::new(),
@@ -141,18 +143,18 @@ impl Cluster {
         Engine::new(config, BTreeMap::new(), seed, self.now)
     }
 
-    /// Starts a node's agent again. The kernel keeps what it had until the new agent changes it.
+    /// Restarts a node's agent. The data path keeps its settings until the new agent changes them.
     pub(crate) fn restart(&mut self, node: usize, file: &str) {
         self.restart_with_key(node, file, 0);
     }
 
-    /// The same with another static key.
+    /// Restarts a node's agent with the static key that `key` selects.
     pub(crate) fn restart_with_key(&mut self, node: usize, file: &str, key: u8) {
         self.nodes[node].engine = self.engine(node, file, key);
         self.introduce(node);
     }
 
-    /// Sends every datagram of a handshake again, in their order.
+    /// Replays all recorded handshake datagrams in order.
     pub(crate) fn replay(&mut self) {
         for message in self.sent.clone() {
             self.put_on_wire(message);
@@ -160,7 +162,7 @@ impl Cluster {
         }
     }
 
-    /// Tells a node of all others.
+    /// Configures all other nodes as peers of a node.
     pub(crate) fn introduce(&mut self, node: usize) {
         for peer in (0..self.nodes.len()).filter(|peer| *peer != node) {
             let config = PeerConfig {
@@ -172,14 +174,14 @@ impl Cluster {
         }
     }
 
-    /// A node hears of another wish.
+    /// Changes a node's encryption setting.
     pub(crate) fn set_encryption(&mut self, node: usize, encryption: Encryption) {
         self.nodes[node].encryption = encryption;
         self.introduce(node);
     }
 
     pub(crate) fn below(&mut self, limit: u64) -> u64 {
-        // SplitMix64.
+        // The SplitMix64 pseudorandom generator.
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut value = self.random;
         value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -187,13 +189,13 @@ impl Cluster {
         (value ^ (value >> 31)) % limit
     }
 
-    /// Lets everything happen for so long.
+    /// Runs the simulation for the given time.
     pub(crate) fn run(&mut self, time: Duration) {
         let end = self.now + time;
         while self.step(end) {}
     }
 
-    /// Runs until something holds, for a limited time.
+    /// Runs the simulation until `holds` returns true. Panics if that takes longer than `limit`.
     #[track_caller]
     pub(crate) fn run_until(&mut self, what: &str, limit: Duration, holds: impl Fn(&Cluster) -> bool) {
         let end = self.now + limit;
@@ -209,7 +211,7 @@ impl Cluster {
         self.nodes.iter().map(reports).collect()
     }
 
-    /// What happens next, if that is before the end.
+    /// Advances to the next event and processes it. Returns false if there is none before `end`.
     fn step(&mut self, end: Moment) -> bool {
         let engines = self.nodes.iter().filter_map(|node| node.engine.due(self.now));
         let changes = self.nodes.iter().flat_map(|node| node.changes.iter().map(|(at, ..)| *at));
@@ -248,7 +250,7 @@ impl Cluster {
         }
     }
 
-    /// The data path takes up to 20 ms for each change.
+    /// Applies a node's data path changes that are due. Each change takes up to 20 ms.
     fn change_data_path(&mut self, node: usize) {
         let node = &mut self.nodes[node];
         let changes = std::mem::take(&mut node.changes).into_iter();
@@ -269,7 +271,7 @@ impl Cluster {
                 }
                 Output::Protect(peer) => {
                     let protection = self.nodes[node].engine.protection(&peer);
-                    // In the order of their revisions.
+                    // Changes must take effect in the order of their revisions.
                     let last = self.nodes[node].changes.iter().map(|(at, ..)| *at).max();
                     let at = last.unwrap_or(self.now).max(self.now) + MILLISECOND * self.below(20) as u32;
                     self.nodes[node].changes.push((at, peer, protection));
@@ -300,14 +302,14 @@ impl Cluster {
         self.wire.insert((self.now + delay, number), message);
     }
 
-    /// Every node sends a packet to every other one.
+    /// Sends a packet from every node to every other node.
     fn send_packets(&mut self) {
         for from in 0..self.nodes.len() {
             for to in (0..self.nodes.len()).filter(|to| *to != from) {
                 let node = &self.nodes[from];
                 let sealed = node.data_path.get(&id(to)).and_then(|protection| protection.send.as_ref());
                 let seal = sealed.map(|it| &it.keys.send).map(|keys| (keys.spi, keys.sleeve, keys.esp));
-                // Without keys a node that requires encryption sends nothing.
+                // A node that requires encryption sends nothing while it has no keys.
                 if seal.is_some() || node.encryption != Encryption::Required {
                     self.put_on_wire((from, to, Message::Packet(seal)));
                 }
@@ -330,19 +332,19 @@ impl Cluster {
         }
     }
 
-    /// Whether the data paths of all pairs seal packets, in both directions.
+    /// Returns true if every pair of nodes encrypts in both directions.
     pub(crate) fn is_sealed(&self) -> bool {
         self.pairs().all(|(_, protection)| protection.is_some_and(|it| it.send.is_some()))
     }
 
-    /// Whether no data path has any key.
+    /// Returns true if no data path has keys or drops unencrypted packets.
     pub(crate) fn is_plain(&self) -> bool {
         self.pairs().all(|(_, protection)| {
             protection.is_none_or(|it| it.send.is_none() && it.accept.is_none() && !it.refuses_plain)
         })
     }
 
-    /// What each node does with each peer.
+    /// Returns each node together with its data path settings, once for each of its peers.
     pub(crate) fn pairs(&self) -> impl Iterator<Item = (&Node, Option<&Protection>)> {
         self.nodes.iter().flat_map(|node| {
             let peers = self.nodes.iter().filter(move |peer| peer.id != node.id);

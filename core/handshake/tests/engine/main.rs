@@ -1,10 +1,10 @@
-//! Engines that shake hands in memory, under a clock of data.
+//! Tests of handshakes between engines, with an in-memory network and a simulated clock.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "a test fails by panicking"
 )]
 
 mod cluster;
@@ -20,7 +20,7 @@ use cluster::{Cluster, FAIR, SECOND, SILENCE, STORM, id, passwords};
 
 const TENTH: Duration = Duration::from_millis(100);
 
-/// Both ends have the same keys, and name the same cipher.
+/// Asserts that both ends of every pair have matching keys and the same cipher.
 fn assert_agreed(cluster: &Cluster) {
     for (node, protection) in cluster.pairs() {
         let own = protection.unwrap().send.clone().unwrap();
@@ -37,7 +37,7 @@ fn peers_agree_on_keys_in_any_weather() {
         let mut cluster = Cluster::new(count, "old", Encryption::Preferred, count as u64);
         cluster.weather = STORM;
         cluster.traffic = Some(TENTH);
-        cluster.run_until("all pairs are sealed", 300 * SECOND, Cluster::is_sealed);
+        cluster.run_until("all pairs encrypt", 300 * SECOND, Cluster::is_sealed);
         cluster.run(60 * SECOND);
         assert!(cluster.is_sealed());
         assert_agreed(&cluster);
@@ -48,7 +48,7 @@ fn peers_agree_on_keys_in_any_weather() {
 #[test]
 fn new_keys_come_every_hour_and_lose_nothing() {
     let mut cluster = Cluster::new(3, "old", Encryption::Required, 1);
-    cluster.run_until("all pairs are sealed", 2 * SECOND, Cluster::is_sealed);
+    cluster.run_until("all pairs encrypt", 2 * SECOND, Cluster::is_sealed);
     cluster.weather = STORM;
     cluster.traffic = Some(SECOND / 4);
     let spis = |cluster: &Cluster| -> Vec<u32> {
@@ -78,7 +78,7 @@ fn the_way_to_encryption_and_back_loses_nothing() {
         cluster.weather = STORM;
         cluster.traffic = Some(TENTH / 5);
         for encryption in ways {
-            // One node hears of it after the other.
+            // The nodes receive the new setting one after another.
             for node in 0..3 {
                 let pause = TENTH * cluster.below(20) as u32;
                 cluster.run(pause);
@@ -101,7 +101,7 @@ fn the_way_to_encryption_and_back_loses_nothing() {
 fn a_peer_that_starts_again_gets_new_keys() {
     let mut cluster = Cluster::new(2, "old", Encryption::Required, 1);
     cluster.traffic = Some(TENTH);
-    cluster.run_until("all pairs are sealed", 2 * SECOND, Cluster::is_sealed);
+    cluster.run_until("all pairs encrypt", 2 * SECOND, Cluster::is_sealed);
     for node in [0, 1, 0] {
         cluster.run(2 * SECOND);
         cluster.restart(node, "old");
@@ -115,27 +115,27 @@ fn a_peer_that_starts_again_gets_new_keys() {
     }
 }
 
-/// Agents that start at the same time are not ready at the same time.
+/// Agents that are started together become ready at different times.
 #[test]
 fn peers_agree_as_soon_as_the_last_one_is_there() {
     for last in [0, 1] {
         let mut cluster = Cluster::new(2, "old", Encryption::Required, 1);
         cluster.weather = SILENCE;
-        // After this many seconds the next call of the other one is far away.
+        // After 2 s, the backoff has pushed the other node's next retransmission far into the future.
         cluster.run(2 * SECOND);
         cluster.weather = FAIR;
         cluster.restart(last, "old");
-        cluster.run_until("all pairs are sealed", SECOND / 2, Cluster::is_sealed);
+        cluster.run_until("all pairs encrypt", SECOND / 2, Cluster::is_sealed);
     }
 }
 
-/// The data path may be done with a protection only when another engine has taken over.
+/// The data path may confirm a revision only after a new engine has taken over, so revisions must be unique across restarts.
 #[test]
 fn no_two_engines_give_a_revision_the_same_number() {
     let mut cluster = Cluster::new(2, "old", Encryption::Required, 1);
     let mut last = 0;
     for _ in 0..3 {
-        cluster.run_until("all pairs are sealed", 5 * SECOND, Cluster::is_sealed);
+        cluster.run_until("all pairs encrypt", 5 * SECOND, Cluster::is_sealed);
         cluster.run(5 * SECOND);
         let before = cluster.nodes[0].engine.protection(&id(1)).revision;
         assert!(before > last);
@@ -145,7 +145,7 @@ fn no_two_engines_give_a_revision_the_same_number() {
     }
 }
 
-/// Each step of a change of the password, and the one before and after it.
+/// During a password rotation, a node must reach peers that are at the same step, one step behind, or one step ahead.
 #[test]
 fn files_of_neighbouring_steps_agree() {
     let files = ["old", "old\nnew", "new\nold", "new"];
@@ -159,13 +159,14 @@ fn files_of_neighbouring_steps_agree() {
     }
 }
 
-/// Every key that is in use comes from the first line of the password file.
+/// Returns true if every key in use comes from the first line of the password file.
 fn all_use_the_first(cluster: &Cluster) -> bool {
     let mut reports = cluster.nodes.iter().flat_map(|node| node.engine.report());
     reports.all(|report| report.password_line == Some(1))
 }
 
-/// A person copies a password file from node to node, and needs less than so many tenths of a second for each.
+/// Installs a password file on one node after another, as an operator would. The random delay per node is less than `tenths`
+/// tenths of a second.
 fn copy_to_all(cluster: &mut Cluster, file: &str, tenths: u64) {
     for node in [2, 0, 1] {
         let pause = TENTH * cluster.below(tenths) as u32;
@@ -178,7 +179,7 @@ fn copy_to_all(cluster: &mut Cluster, file: &str, tenths: u64) {
 #[test]
 fn a_new_password_loses_nothing() {
     let mut cluster = Cluster::new(3, "old", Encryption::Required, 7);
-    cluster.run_until("all pairs are sealed", 2 * SECOND, Cluster::is_sealed);
+    cluster.run_until("all pairs encrypt", 2 * SECOND, Cluster::is_sealed);
     cluster.weather = STORM;
     cluster.traffic = Some(TENTH / 5);
     for file in ["old\nnew", "new\nold", "new"] {
@@ -191,12 +192,12 @@ fn a_new_password_loses_nothing() {
     assert_eq!(cluster.refused, [""; 0]);
 }
 
-/// People go on as soon as a test of the passwords lets them.
+/// An operator starts the next rotation step as soon as the password test allows it.
 #[test]
 fn a_new_password_loses_nothing_in_a_hurry() {
     for seed in 0..20 {
         let mut cluster = Cluster::new(3, "old", Encryption::Required, seed);
-        cluster.run_until("all pairs are sealed", 2 * SECOND, Cluster::is_sealed);
+        cluster.run_until("all pairs encrypt", 2 * SECOND, Cluster::is_sealed);
         cluster.run(2 * SECOND);
         cluster.traffic = Some(TENTH / 10);
         for file in ["old\nnew", "new\nold", "new"] {
@@ -213,7 +214,7 @@ fn a_new_password_loses_nothing_in_a_hurry() {
 fn lines_may_change_places_in_the_middle_of_a_handshake() {
     for pause in 0..20 {
         let mut cluster = Cluster::new(2, "old\nnew", Encryption::Required, 1);
-        cluster.run_until("all pairs are sealed", 2 * SECOND, Cluster::is_sealed);
+        cluster.run_until("all pairs encrypt", 2 * SECOND, Cluster::is_sealed);
         cluster.run(30 * SECOND);
         for node in [0, 1] {
             let now = cluster.now;
@@ -227,7 +228,7 @@ fn lines_may_change_places_in_the_middle_of_a_handshake() {
 #[test]
 fn a_password_that_is_gone_takes_its_keys_along() {
     let mut cluster = Cluster::new(2, "old", Encryption::Required, 1);
-    cluster.run_until("all pairs are sealed", 2 * SECOND, Cluster::is_sealed);
+    cluster.run_until("all pairs encrypt", 2 * SECOND, Cluster::is_sealed);
     let now = cluster.now;
     cluster.nodes[0].engine.set_passwords(passwords("new"), now);
     cluster.run(10 * SECOND);
@@ -236,12 +237,12 @@ fn a_password_that_is_gone_takes_its_keys_along() {
     assert_eq!((report.failure, report.keys), (Some(Failure::WrongPassword), None));
 }
 
-/// What it goes on to seal for that peer would be lost.
+/// If a node kept encrypting with keys that the peer has lost, the peer could not read its packets.
 #[test]
 fn keys_that_a_peer_has_lost_are_forgotten() {
     for is_restarted in [false, true] {
         let mut cluster = Cluster::new(2, "old", Encryption::Preferred, 1);
-        cluster.run_until("all pairs are sealed", 2 * SECOND, Cluster::is_sealed);
+        cluster.run_until("all pairs encrypt", 2 * SECOND, Cluster::is_sealed);
         cluster.run(20 * SECOND);
         if is_restarted {
             cluster.restart(0, "new");
@@ -253,7 +254,7 @@ fn keys_that_a_peer_has_lost_are_forgotten() {
             let protection = cluster.nodes[1].engine.protection(&id(0));
             protection.send.is_none() && protection.accept.is_none()
         };
-        cluster.run_until("the other one sends plain packets", 20 * SECOND, is_plain);
+        cluster.run_until("the other node sends unencrypted packets", 20 * SECOND, is_plain);
         cluster.run(10 * SECOND);
         assert!(is_plain(&cluster));
         let report = cluster.nodes[1].engine.report().next().unwrap();
@@ -261,12 +262,12 @@ fn keys_that_a_peer_has_lost_are_forgotten() {
     }
 }
 
-/// Its kernel goes on to encrypt while no agent runs.
+/// The peer's kernel keeps encrypting while its agent is down, so the keys must stay.
 #[test]
 fn a_peer_that_dies_while_it_tests_its_passwords_keeps_its_keys() {
     let mut cluster = Cluster::new(2, "old", Encryption::Required, 1);
     cluster.restart(0, "old\nnew");
-    cluster.run_until("all pairs are sealed", 2 * SECOND, Cluster::is_sealed);
+    cluster.run_until("all pairs encrypt", 2 * SECOND, Cluster::is_sealed);
     cluster.run(20 * SECOND);
     let before = cluster.nodes[1].engine.protection(&id(0));
     cluster.nodes[0].engine.test_passwords();
@@ -282,14 +283,14 @@ fn a_test_of_the_passwords_says_who_accepts_which() {
     let mut cluster = Cluster::new(4, "old\nnew", Encryption::Preferred, 1);
     cluster.restart(1, "new\nold");
     cluster.restart(2, "old");
-    cluster.run_until("all pairs are sealed", 5 * SECOND, Cluster::is_sealed);
+    cluster.run_until("all pairs encrypt", 5 * SECOND, Cluster::is_sealed);
     let keys = |cluster: &Cluster| [1, 2, 3].map(|peer| cluster.nodes[0].engine.protection(&id(peer)));
     let before = keys(&cluster);
     cluster.nodes[0].engine.test_passwords();
-    cluster.run_until("a test", 5 * SECOND, |cluster| cluster.nodes[0].engine.password_test().is_some());
+    cluster.run_until("the password test has finished", 5 * SECOND, |cluster| cluster.nodes[0].engine.password_test().is_some());
     let found = cluster.nodes[0].engine.password_test().unwrap();
     let accepts: Vec<_> = found.into_iter().map(|report| (report.accepts, report.failure)).collect();
     let [one, two, none] = [Some(1), Some(2), None];
     assert_eq!(accepts, [(vec![two, one], None), (vec![one, none], None), (vec![one, two], None)]);
-    assert_eq!(keys(&cluster), before, "the keys in use stay");
+    assert_eq!(keys(&cluster), before, "the keys in use must not change");
 }

@@ -7,7 +7,7 @@ use tartan_model::{Encryption, PublicKey};
 
 use crate::cluster::{Cluster, NODE_KEYS, SECOND, address, id, identity, passwords};
 
-/// Tells a node which key the store has for a peer.
+/// Sets the published key that `node` knows for `peer`.
 fn publish(cluster: &mut Cluster, node: usize, peer: usize, published: Option<PublicKey>) {
     let (config, now) = (
         PeerConfig { address: Some(address(peer)), published, encryption: Encryption::Required },
@@ -30,7 +30,7 @@ fn has_session(cluster: &Cluster, node: usize, peer: usize) -> bool {
 
 #[test]
 fn only_the_published_key_gets_a_session() {
-    // A password does not make up for a wrong key, and it does not matter which node calls.
+    // A correct password must not compensate for a wrong key, whichever node initiates.
     for file in [NODE_KEYS, "node keys old"] {
         for (node, peer) in [(0, 1), (1, 0)] {
             for published in [None, Some(identity(peer, 1).public())] {
@@ -42,7 +42,7 @@ fn only_the_published_key_gets_a_session() {
                 cluster.nodes[peer].engine.test_passwords();
                 cluster.run(SECOND * 10);
                 let trial = cluster.nodes[peer].engine.password_test().unwrap().remove(0);
-                assert_eq!(trial.failure, Some(Failure::IdentityRefused), "a trial is not confirmed either");
+                assert_eq!(trial.failure, Some(Failure::IdentityRefused), "a password test must be refused too");
                 publish_all(&mut cluster);
                 cluster.run_until("the right key gets a session", SECOND * 60, Cluster::is_sealed);
             }
@@ -61,7 +61,7 @@ fn a_session_ends_at_once_when_the_published_key_changes() {
         let now = cluster.now;
         cluster.nodes[1].engine.recover(&id(0), now);
         cluster.run(SECOND * 30);
-        assert!(!has_session(&cluster, 0, 1), "the key of the first contact no longer counts");
+        assert!(!has_session(&cluster, 0, 1), "the pinned key must no longer be accepted");
     }
 }
 
@@ -73,7 +73,7 @@ fn switching_between_node_keys_and_a_password_loses_no_packet() {
         cluster.run_until("all have keys", SECOND * 5, Cluster::is_sealed);
         cluster.traffic = Some(Duration::from_millis(20));
         for file in ["node keys old", "old"].repeat(3) {
-            // Nodes learn of the switch one after the other, and the next one may follow at once.
+            // Nodes learn of the switch one after another, and the next switch may follow immediately.
             for node in 0..3 {
                 let (now, delay) = (cluster.now, cluster.below(if seed % 2 == 0 { 50 } else { 8_000 }));
                 cluster.nodes[node].engine.set_passwords(passwords(file), now);

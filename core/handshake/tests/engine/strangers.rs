@@ -1,4 +1,4 @@
-//! Those who do not know the password, or are not who they say.
+//! Tests with senders that do not know the password or that impersonate a peer.
 
 use std::net::SocketAddr;
 
@@ -14,7 +14,7 @@ fn protections(cluster: &Cluster) -> Vec<Option<Protection>> {
 #[test]
 fn a_replayed_capture_changes_nothing() {
     let mut cluster = Cluster::new(3, "old", Encryption::Required, 3);
-    cluster.run_until("all pairs are sealed", 2 * SECOND, Cluster::is_sealed);
+    cluster.run_until("all pairs encrypt", 2 * SECOND, Cluster::is_sealed);
     cluster.run(30 * SECOND);
     let before = protections(&cluster);
     cluster.replay();
@@ -40,7 +40,7 @@ fn a_wrong_password_gets_few_guesses() {
 fn another_key_is_refused_until_the_store_or_a_person_confirms_it() {
     for is_published in [true, false] {
         let mut cluster = Cluster::new(2, "old", Encryption::Required, 3);
-        cluster.run_until("all pairs are sealed", 2 * SECOND, Cluster::is_sealed);
+        cluster.run_until("all pairs encrypt", 2 * SECOND, Cluster::is_sealed);
         cluster.run(20 * SECOND);
         let before = cluster.nodes[0].engine.protection(&id(1));
         cluster.restart_with_key(1, "old", 1);
@@ -68,7 +68,7 @@ fn another_key_is_refused_until_the_store_or_a_person_confirms_it() {
     }
 }
 
-/// What an engine sends.
+/// Takes the datagrams that an engine wants to send.
 fn datagrams(engine: &mut Engine) -> Vec<(SocketAddr, Vec<u8>)> {
     let outputs = engine.take_outputs().into_iter();
     let sent = outputs.filter_map(|output| match output {
@@ -78,11 +78,11 @@ fn datagrams(engine: &mut Engine) -> Vec<(SocketAddr, Vec<u8>)> {
     sent.collect()
 }
 
-/// Anybody may call from a peer's address, but only the peer answers in the session.
+/// Anyone can start a handshake from a peer's address, but only the real peer can answer within the session.
 #[test]
 fn a_wrong_password_from_a_peers_address_ends_no_session() {
     let mut cluster = Cluster::new(2, "old", Encryption::Preferred, 3);
-    cluster.run_until("all pairs are sealed", 2 * SECOND, Cluster::is_sealed);
+    cluster.run_until("all pairs encrypt", 2 * SECOND, Cluster::is_sealed);
     cluster.run(20 * SECOND);
     let before = cluster.nodes[1].engine.protection(&id(0));
     let mut others = Cluster::new(2, "new", Encryption::Preferred, 4);

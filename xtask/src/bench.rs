@@ -1,4 +1,4 @@
-//! `cargo xtask bench`: run the measuring test and keep its tables beside the machine's description.
+//! `cargo xtask bench`: runs the benchmarks, and saves their tables together with a description of the machine.
 
 use std::path::{Path, PathBuf};
 
@@ -7,13 +7,13 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::target::{PROGRAMS, Target};
 use crate::{debian, dist, draw, envoy, image, kernels, kubernetes, machine, run};
 
-/// Where the tables go, below the workspace.
+/// Path of the results page, relative to the workspace root.
 const OUTPUT: &str = "bench/RESULTS.md";
-/// Where the drawing of the traffic goes.
+/// Path of the traffic chart.
 const DRAWING: &str = "bench/traffic.svg";
-/// Builds the test programs that generate traffic or measure a library, and therefore need optimization themselves.
+/// Cargo arguments for benchmarks that generate traffic or measure a library, and so must be optimized themselves.
 const OPTIMIZED: &[&str] = &["--release", "--package=tartan-scenarios"];
-/// Reuses the test programs of `cargo xtask test`.
+/// Cargo arguments that reuse the test programs of `cargo xtask test`.
 const UNOPTIMIZED: &[&str] = &["--workspace"];
 /// The test programs, in the order of their tables.
 const TESTS: [(&str, &[&str]); 9] = [
@@ -27,7 +27,7 @@ const TESTS: [(&str, &[&str]); 9] = [
     ("starts", UNOPTIMIZED),
     ("many_services", UNOPTIMIZED),
 ];
-/// Tests that compare two builds, which bench/BUILD.md describes, and tests that belong to `cargo xtask soak`.
+/// Tests to skip: those that compare two builds (see bench/BUILD.md), and those that belong to `cargo xtask soak`.
 const SKIPPED: [&str; 5] =
     ["--skip=baseline::", "--skip=builds::", "--skip=release::", "--skip=records::", "--skip=screenshots::"];
 const INTRODUCTION: &str = "\
@@ -42,13 +42,13 @@ p50 is the median, and n is the number of samples. An aim is met unless it is ma
 ";
 const BEGIN: &str = "BENCH-BEGIN";
 const END: &str = "BENCH-END";
-/// What libtest says of a test that stopped, perhaps amid its tables.
+/// The line that libtest prints when a test fails, possibly in the middle of a table.
 const FAILED: &str = "FAILED";
 
-/// Builds, runs the test and writes its tables.
+/// Builds and runs the benchmarks, and writes their tables.
 ///
 /// # Errors
-/// When we are not root, a test fails, or none prints a table.
+/// Fails without root, if a benchmark fails, or if none prints a table.
 pub(crate) fn run(root: &Path) -> Result<()> {
     machine::require_root("`cargo xtask bench`")?;
     debian::ensure(&[debian::TO_BUILD, debian::TO_TEST].concat())?;
@@ -108,7 +108,7 @@ fn write(root: &Path, machine: &str, tables: &Tables) -> Result<()> {
     Ok(())
 }
 
-/// The lines between the two marks, each table after an empty line.
+/// Collects the output lines between `BEGIN` and `END`. Each table starts with an empty line.
 #[derive(Default)]
 struct Tables {
     text: String,
@@ -121,7 +121,7 @@ impl Tables {
     }
 
     fn see(&mut self, line: &str) {
-        // With --nocapture libtest leaves `test NAME ... ` before a test's first line.
+        // With --nocapture, libtest prints `test NAME ... ` on the same line as a test's first output.
         if line.ends_with(BEGIN) {
             self.inside = true;
             self.text.push('\n');

@@ -1,4 +1,4 @@
-//! `cargo xtask bless`: accept every golden text as it is now.
+//! `cargo xtask bless`: updates all snapshot files to match the current output.
 
 use std::path::Path;
 
@@ -11,7 +11,7 @@ use crate::{machine, run};
 /// Runs the tests with insta set to overwrite, then shows what changed.
 ///
 /// # Errors
-/// When a test fails for another reason than its golden text; the changes are shown in any case.
+/// Fails if a test fails for a reason other than a snapshot mismatch. The changes are still shown.
 pub(crate) fn run(root: &Path) -> Result<()> {
     run::shown(&mut run::cargo(root, &["build", "--workspace", "--bins", "--tests"]))?;
     let stop = Stop::on_signals()?;
@@ -30,11 +30,11 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     let scenarios = if machine::is_root()? {
         accept(Part::Scenarios)
     } else {
-        println!("not root: the golden texts of lab/scenarios stay as they are");
+        println!("not root: the snapshots of lab/scenarios are not updated");
         Ok(())
     };
     run::shown(&mut machine::git(root, &["--no-pager", "diff", "--stat"]))?;
-    println!("new golden texts:");
+    println!("new snapshots:");
     run::shown(&mut machine::git(root, &["ls-files", "--others", "--exclude-standard", "*.snap"]))?;
     units.and(scenarios)
 }

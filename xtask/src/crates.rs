@@ -1,7 +1,7 @@
-//! Compiled dependencies: a whole run of the tests keeps them for the next build in an empty `target/`.
+//! Caching of compiled dependencies. A full test run saves them for the next build that starts with an empty `target/`.
 //!
-//! Cargo decides what it can use of them. It names their files after a hash of version, features, profile and compiler, and
-//! compiles again what it does not find or what has changed.
+//! Cargo decides which cached files it can reuse. Their names contain a hash of the version, features, profile and compiler,
+//! and cargo recompiles anything that is missing or has changed.
 
 mod cache;
 mod lints;
@@ -22,7 +22,7 @@ pub(crate) struct Crates<'a> {
     root: &'a Path,
     /// Cargo's folder `target/debug`.
     debug: PathBuf,
-    /// The packages of the workspace, which are always compiled from their files.
+    /// The workspace's own packages, which are never cached.
     members: Vec<PackageId>,
     /// The hashes in the names of the dependencies' files.
     hashes: BTreeSet<String>,
@@ -34,7 +34,7 @@ impl<'a> Crates<'a> {
     /// Restores compiled dependencies if `target/debug` does not exist, and prints how many.
     ///
     /// # Errors
-    /// When cargo cannot read the workspace. A cache that cannot be used is only reported.
+    /// Fails if cargo cannot read the workspace. An unusable cache only causes a warning.
     pub(crate) fn restore(root: &'a Path) -> Result<Crates<'a>> {
         let metadata = MetadataCommand::new().manifest_path(root.join("Cargo.toml")).no_deps().exec();
         let metadata = metadata.context("cargo metadata failed")?;
@@ -54,10 +54,10 @@ impl<'a> Crates<'a> {
         })
     }
 
-    /// Runs a cargo command that builds, and notes which dependencies it uses.
+    /// Runs a cargo build command, and records which dependencies it uses.
     ///
     /// # Errors
-    /// When the build fails.
+    /// Fails if the build fails.
     pub(crate) fn build(&mut self, verb: &str, arguments: &[&str]) -> Result<()> {
         let mut command = run::cargo(self.root, &[verb, "--message-format=json-render-diagnostics"]);
         let messages = run::captured(command.args(arguments))?;
@@ -91,7 +91,7 @@ impl<'a> Crates<'a> {
         Ok(lints.is_complete && lints.diagnostics.is_empty())
     }
 
-    /// Keeps the compiled dependencies of all builds so far, unless the cache has them, and prints how many.
+    /// Saves the compiled dependencies of all builds so far to the cache, unless it already has them, and prints how many.
     pub(crate) fn keep(&self) {
         match Cache::of_user().and_then(|cache| cache.keep(&self.debug, &self.hashes)) {
             Ok(Some(amount)) => println!("kept {amount} for the next clean build"),
@@ -101,7 +101,7 @@ impl<'a> Crates<'a> {
     }
 }
 
-/// Returns the hashes of all files that cargo's messages name, but those of the workspace's own packages.
+/// Returns the hashes in the file names in cargo's messages, except for the workspace's own packages.
 fn hashes(messages: &str, members: &[PackageId]) -> Result<BTreeSet<String>> {
     let mut hashes = BTreeSet::new();
     for message in Message::parse_stream(messages.as_bytes()) {
@@ -111,7 +111,7 @@ fn hashes(messages: &str, members: &[PackageId]) -> Result<BTreeSet<String>> {
             _ => continue,
         };
         if !members.contains(&package) {
-            // Folders above `target` may have such a name, too: the last one counts.
+            // Folders above `target` may also have a hash in their name, so use the last match.
             let found = paths.iter().filter_map(|path| path.iter().rev().find_map(hash_in));
             hashes.extend(found.map(str::to_owned));
         }
@@ -119,7 +119,7 @@ fn hashes(messages: &str, members: &[PackageId]) -> Result<BTreeSet<String>> {
     Ok(hashes)
 }
 
-/// Returns the hash in a name that cargo gives: `serde-0123456789abcdef` or `libserde-0123456789abcdef.rlib`.
+/// Extracts the hash from a cargo file name such as `serde-0123456789abcdef` or `libserde-0123456789abcdef.rlib`.
 fn hash_in(name: &str) -> Option<&str> {
     let (_, hash) = name.split('.').next()?.rsplit_once('-')?;
     (hash.len() == 16 && hash.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(hash)

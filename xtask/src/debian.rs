@@ -1,4 +1,4 @@
-//! Debian packages: which are missing, and installing them.
+//! Finds and installs missing Debian packages.
 
 use std::collections::BTreeSet;
 use std::io::IsTerminal;
@@ -9,11 +9,11 @@ use anyhow::{Context, Result, bail};
 
 use crate::{machine, run};
 
-/// What a build needs: rusqlite compiles SQLite's C, libbpf-sys libbpf's, and clang makes programs for the kernel.
+/// Packages needed to build: rusqlite and libbpf-sys compile C code (SQLite, libbpf), and clang compiles the eBPF programs.
 pub(crate) const TO_BUILD: &[&str] =
     &["gcc", "libc6-dev", "make", "pkg-config", "clang", "libelf-dev", "zlib1g-dev"];
 
-/// What the tests need besides: programs they compare us with.
+/// Additional packages that the tests need: tools, and programs to compare Tartan with.
 pub(crate) const TO_TEST: &[&str] = &[
     "git",
     "iproute2",
@@ -40,26 +40,28 @@ pub(crate) const TO_TEST: &[&str] = &[
     "libfaketime",
     // For promtool.
     "prometheus",
-    // Its service does not start in a container; where it does, `systemctl disable --now etcd` frees port 2379, which no test needs.
+    // The etcd service does not start in a container. Elsewhere, `systemctl disable --now etcd` frees port 2379; no test needs
+    // the service.
     "etcd-server",
     "etcd-client",
 ];
 
-/// Lists each package twice, because it may be requested with or without its architecture.
+/// The dpkg-query output format. It lists each package twice, because a package may be requested with or without its
+/// architecture.
 const FORMAT: &str = "-f=${Package} ${Status}\\n${Package}:${Architecture} ${Status}\\n";
 
-/// Installs those of `packages` that are missing; on another system says which to have.
+/// Installs the missing packages. On a system without dpkg, only prints which packages are needed.
 ///
 /// # Errors
-/// When packages are missing and we are not root, or apt-get fails.
+/// Fails if packages are missing and the user is not root, or if apt-get fails.
 pub(crate) fn ensure(packages: &[&str]) -> Result<()> {
     if !run::works(&mut run::command("dpkg-query", Path::new("/"), &["--version"])) {
-        println!("no dpkg-query here: be sure to have what Debian calls {}", packages.join(", "));
+        println!("no dpkg-query: install the equivalents of the Debian packages {}", packages.join(", "));
         return Ok(());
     }
     let missing = missing(packages, &installed(packages)?);
     if missing.is_empty() {
-        println!("Debian packages: all there ({})", packages.join(", "));
+        println!("Debian packages: all installed ({})", packages.join(", "));
         return Ok(());
     }
     install(&missing)
@@ -80,7 +82,7 @@ fn install(missing: &[&str]) -> Result<()> {
         }
     }
     println!("installing missing Debian packages: {wanted}");
-    // A source that cannot be reached need not be the one we install from: let the install decide.
+    // An unreachable apt source may not be one that is needed, so try to install anyway.
     if let Err(error) = apt_get(&["update"]) {
         eprintln!("warning: {error:#}; using the present package lists");
     }
@@ -94,7 +96,7 @@ fn apt_get(arguments: &[&str]) -> Result<()> {
     run::shown(command.env("DEBIAN_FRONTEND", "noninteractive").stdin(Stdio::null()))
 }
 
-/// The lines that dpkg-query writes; it ends with 1 when it does not know one of the names.
+/// Returns dpkg-query's status lines. Its exit status is ignored, because it is 1 if any package name is unknown.
 fn installed(packages: &[&str]) -> Result<String> {
     let mut command = run::command("dpkg-query", Path::new("/"), &["-W", FORMAT]);
     let output = command.args(packages).stderr(Stdio::null()).output().context("cannot start dpkg-query")?;

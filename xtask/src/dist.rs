@@ -17,10 +17,10 @@ Examples:
   cargo xtask dist --only package && apt install ./target/dist/tartan_*.deb
   cargo xtask dist --programs target/debug     only the package, of programs that are built";
 
-/// The programs, and where they go.
+/// The programs and their installation directories.
 const PROGRAMS: [(&str, &str); 3] =
     [("tartand", "usr/sbin"), ("tartan", "usr/bin"), ("tartan-cni", "usr/lib/cni")];
-/// Other files: where they come from below `deploy`, and where they go.
+/// Other files to install: the source path under `deploy`, and the destination.
 const FILES: [(&str, &str); 9] = [
     ("systemd/tartand.service", "usr/lib/systemd/system/tartand.service"),
     ("systemd/modules.conf", "usr/lib/modules-load.d/tartan.conf"),
@@ -32,16 +32,16 @@ const FILES: [(&str, &str); 9] = [
     ("podman/50-tartan.conf", "etc/containers/containers.conf.d/50-tartan.conf"),
     ("tartand.toml", "usr/share/tartan/tartand.toml"),
 ];
-/// Other names of programs, and what they lead to: kubectl and podman find their plugins by them.
+/// Symbolic links and their targets. kubectl and podman find their plugins by these names.
 const LINKS: [(&str, &str); 2] =
     [("usr/bin/kubectl-tartan", "tartan"), ("usr/lib/tartan/netavark/tartan", "/usr/lib/cni/tartan-cni")];
-/// Where shells look for completions.
+/// The installation path of each shell's completion script.
 const COMPLETIONS: [(&str, &str); 3] = [
     ("bash", "usr/share/bash-completion/completions/tartan"),
     ("zsh", "usr/share/zsh/vendor-completions/_tartan"),
     ("fish", "usr/share/fish/vendor_completions.d/tartan.fish"),
 ];
-/// The pages that help texts name, and the pages that those link to.
+/// Documentation to install: the pages that help texts mention, and the pages that those link to.
 const PAGES: [&str; 7] =
     ["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "bench", "docs"];
 const DOCUMENTATION: &str = "usr/share/doc/tartan";
@@ -50,13 +50,13 @@ pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
-    /// Pack the programs of this folder, and build nothing.
+    /// Package the programs in this folder instead of building them.
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
-    /// Build only one of the two.
+    /// Build only the Debian package or only the archive.
     #[arg(long, value_name = "WHAT", conflicts_with = "programs")]
     only: Option<Product>,
-    /// Where the packages go; without it, target/dist.
+    /// Output directory; target/dist if omitted.
     #[arg(long, value_name = "DIR")]
     to: Option<PathBuf>,
 }
@@ -73,10 +73,10 @@ enum Product {
 /// Builds the programs and packs them.
 ///
 /// # Errors
-/// When the build fails, or dpkg-deb is missing.
+/// Fails if the build fails or dpkg-deb is missing.
 pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
     let (to, target) = (output_directory(root, options.to.as_deref())?, Target::NATIVE);
-    // Compressing the tests' programs takes longer than testing them.
+    // Skip compression for prebuilt programs: tests use them, and compressing would take longer than the test.
     if let Some(programs) = &options.programs {
         return Packer { root, target, native: programs, to: &to }.package(programs, "-Znone").map(drop);
     }
@@ -124,7 +124,7 @@ impl Packer<'_> {
         self.fill(programs, tree)?;
         // Section 4 of the license requires a copy.
         copy(&root.join("LICENSE"), &tree.join(DOCUMENTATION).join("copyright"), 0o644)?;
-        // The package does that when it is installed.
+        // The Debian package creates this link during installation. The archive must contain it.
         fs::create_dir_all(tree.join("opt/cni/bin"))?;
         symlink("/usr/lib/cni/tartan-cni", tree.join("opt/cni/bin/tartan-cni"))?;
         let files = run::captured(&mut run::command("find", tree, &[".", "!", "-type", "d"]))?;
@@ -137,7 +137,7 @@ impl Packer<'_> {
         packed.map(|()| archive)
     }
 
-    /// Puts everything in its place.
+    /// Copies the programs, configuration and documentation to their installation paths under `tree`.
     fn fill(&self, programs: &Path, tree: &Path) -> Result<()> {
         let Packer { root, target, native, .. } = *self;
         for (program, folder) in PROGRAMS {

@@ -1,6 +1,6 @@
-//! Draws the README's chart: the TCP throughput of each network in the first table of the fast path's benchmark.
+//! Draws the README's chart of TCP throughput per network. The data comes from the first table of the fast path benchmark.
 
-/// The start of the table's header. Its first column of figures is drawn.
+/// The start of the header of the results table. The chart shows the table's first numeric column.
 const HEADER: &str = "| Network, ipv4 pods | TCP, 1 stream";
 /// Positions and sizes in pixels.
 const WIDTH: u32 = 720;
@@ -36,7 +36,7 @@ pub(crate) fn svg(results: &str) -> Option<String> {
     Some(svg + "</svg>\n")
 }
 
-/// Returns each network with its ratio to the first row, which holds absolute figures.
+/// Returns each network's name and its throughput relative to the first row. Only the first row holds absolute values.
 fn bars(results: &str) -> Option<Vec<(&str, f64)>> {
     let rows = results.split_once(HEADER)?.1.lines().skip(2).map_while(|line| line.strip_prefix('|'));
     let networks = rows.filter(|row| !row.contains("A/A control")).enumerate();

@@ -1,6 +1,7 @@
-//! `cargo xtask image`: an OCI image of the static programs, for Kubernetes.
+//! `cargo xtask image`: builds an OCI image of the static programs, for Kubernetes.
 //!
-//! Equal programs give equal images. The OCI Image Format Specification describes the files, in its section "Image Layout".
+//! The image is reproducible: identical programs give an identical image. For the file format, see the section "Image Layout"
+//! of the OCI Image Format Specification.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,31 +20,31 @@ Examples:
   ctr --namespace k8s.io images import target/dist/tartan-*-image-*.tar     on each node
   skopeo copy oci-archive:target/dist/… docker://REGISTRY/tartan:VERSION    to a registry";
 
-/// The largest image in bytes: during an upgrade a node has no agent until it has pulled it.
+/// Maximum image size in bytes. During an upgrade, a node has no agent until it has pulled the new image.
 const MAX_SIZE: u64 = 40_000_000;
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
-    /// Pack the programs of this folder, with the libraries that they need, and build nothing.
+    /// Pack the programs in this directory and the libraries that they need, instead of building them.
     #[arg(long, value_name = "DIR")]
     pub(crate) programs: Option<PathBuf>,
-    /// Where the image goes; without it, target/dist.
+    /// The output directory [default: target/dist].
     #[arg(long, value_name = "DIR")]
     pub(crate) to: Option<PathBuf>,
 }
 
-/// Builds the programs and packs them.
+/// Builds the programs and packs them into an image.
 ///
 /// # Errors
-/// When the build fails, or the image is too large.
+/// Fails if the build fails or the image is too large.
 pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
     let to = dist::output_directory(root, options.to.as_deref())?;
     let programs = options.programs.clone().map_or_else(|| Target::NATIVE.build_static(root), Ok)?;
     pack(Target::NATIVE, dist::VERSION, &programs, &to).map(drop)
 }
 
-/// Packs these programs, and returns the path of the image.
+/// Packs the programs in the directory `programs` into an image, and returns the image's path.
 pub(crate) fn pack(target: Target, version: &str, programs: &Path, to: &Path) -> Result<PathBuf> {
     let architecture = target.name();
     let tree = tempfile::tempdir_in(to)?;
@@ -76,7 +77,7 @@ pub(crate) fn pack(target: Target, version: &str, programs: &Path, to: &Path) ->
         "layers": [layer],
     });
     let mut manifest = blob_of(&blobs, tree.path(), &manifest, "manifest.v1+json")?;
-    // containerd names the image by the first one, other tools by the second.
+    // containerd takes the image name from the first annotation. Other tools use the second.
     let names = json!({
         "io.containerd.image.name": format!("docker.io/library/tartan:{version}"),
         "org.opencontainers.image.ref.name": version,
@@ -96,23 +97,23 @@ pub(crate) fn pack(target: Target, version: &str, programs: &Path, to: &Path) ->
     Ok(archive)
 }
 
-/// The loader and the libraries of a program; none of a static one.
+/// Returns the dynamic loader and the shared libraries of a program. The list is empty for a static program.
 fn libraries(program: &Path) -> Result<Vec<PathBuf>> {
-    // It ends with an error for a static program.
+    // Ignore the exit status: `ldd` fails for a static program.
     let listed = Command::new("ldd").arg(program).output().context("cannot start `ldd`")?;
     let lines = String::from_utf8_lossy(&listed.stdout);
     let path = |line: &str| line.split_whitespace().find(|word| word.starts_with('/')).map(PathBuf::from);
     Ok(lines.lines().filter_map(path).collect())
 }
 
-/// Packs files of a folder, without what differs between machines and times.
+/// Creates a reproducible tar archive of files in `folder`, with fixed order, timestamps, owners and permissions.
 pub(crate) fn tar(folder: &Path, names: &[&str], archive: &Path) -> Result<()> {
     let same = ["--format=ustar", "--sort=name", "--mtime=@0", "--owner=0", "--group=0", "--numeric-owner"];
     let to = ["--mode=u=rwX,go=rX", "--create", "--file", dist::text(archive)?];
     run::captured(&mut run::command("tar", folder, &[same.as_slice(), &to, names].concat())).map(drop)
 }
 
-/// Moves a file to the blobs, and returns its descriptor.
+/// Moves a file into the `blobs` directory, and returns its OCI descriptor.
 fn blob(blobs: &Path, file: &Path, kind: &str) -> Result<Map<String, Value>> {
     let (digest, size) = (digest(file)?, fs::metadata(file)?.len());
     let name = digest.trim_start_matches("sha256:");
@@ -129,7 +130,7 @@ fn blob_of(blobs: &Path, folder: &Path, value: &Value, kind: &str) -> Result<Map
 
 fn digest(file: &Path) -> Result<String> {
     let line = run::captured(&mut run::command("sha256sum", Path::new("/"), &[dist::text(file)?]))?;
-    let digest = line.split_whitespace().next().context("sha256sum says nothing")?;
+    let digest = line.split_whitespace().next().context("sha256sum printed nothing")?;
     Ok(format!("sha256:{digest}"))
 }
 
@@ -172,7 +173,7 @@ mod tests {
             run::captured(&mut run::command("tar", Path::new("/"), &["-tzf", dist::text(&layer).unwrap()]));
         let names = names.unwrap();
         assert!(PROGRAMS.iter().all(|name| names.contains(&format!("usr/bin/{name}\n"))), "{names}");
-        // These programs are not static.
+        // The test programs are dynamically linked, so the image must contain libc.
         assert!(names.contains("/libc.so"), "{names}");
     }
 }

@@ -1,5 +1,4 @@
-//! `cargo xtask kernels`: what tests need to run on the kernels that Debian ships, and beside its container runtimes, built into a
-//! cache.
+//! `cargo xtask kernels`: fills the cache that tests need to run on Debian's kernels and with Debian's container runtimes.
 
 use std::path::Path;
 
@@ -7,13 +6,13 @@ use anyhow::Result;
 
 use crate::run;
 
-/// Builds what the cache lacks, for every release that tests run on.
+/// Builds the missing cache entries for every Debian release that tests run on.
 ///
 /// # Errors
-/// When a package cannot be had.
+/// Fails if a package cannot be downloaded.
 pub(crate) fn run(root: &Path) -> Result<()> {
     for release in ["12", "13"] {
-        // With `--package` cargo would choose other features than for the workspace, and build dependencies again.
+        // Avoid `--package`: cargo would select different features than for the workspace, and rebuild the dependencies.
         let arguments = ["run", "--quiet", "--bin", "tartan-vm", "--", "--release", release];
         run::shown(&mut run::cargo(root, &arguments))?;
         println!("Debian {release} is ready: its kernel and its container runtimes");

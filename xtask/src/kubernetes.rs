@@ -1,4 +1,4 @@
-//! `cargo xtask kubernetes`: real clusters on this machine, for people and for tests.
+//! `cargo xtask kubernetes`: runs real Kubernetes clusters on this machine, for manual use and for tests.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -15,25 +15,26 @@ Examples:
   cargo xtask kubernetes up                    a control plane and two workers, with Tartan
   cargo xtask kubernetes up --family dual --proxy nftables
   cargo xtask kubernetes up --preset calico    any flag of `tartan manifest` may follow
-  cargo xtask kubernetes fault --delay 3       agents find a slow API server; without a flag it is well again
+  cargo xtask kubernetes fault --delay 3       slow down the API server; run without flags to restore it
   cargo xtask kubernetes down";
 
-/// The packages that nodes and their images are made from, besides what the cache has.
+/// The Debian packages that nodes and their images need, in addition to the cached downloads.
 const TO_RUN: &[&str] = &["iproute2", "iptables", "nftables", "busybox-static", "debian-archive-keyring"];
 /// The exit code of `tartan-kubernetes fetch` if micromamba is missing.
 const NO_MICROMAMBA: i32 = 2;
-/// Builds the programs. Without a test among the targets, cargo would compile all dependencies again with other features.
+/// Cargo arguments that build the programs. They include one test target, because cargo would otherwise recompile all
+/// dependencies with different features.
 pub(crate) const BUILD: [&str; 5] = ["build", "--workspace", "--bins", "--test", "uninstall"];
 
-/// Names the cluster that tests share.
+/// The environment variable that holds the name of the cluster that tests share.
 pub(crate) const SHARED: &str = "TARTAN_KUBERNETES";
-/// The test programs whose tests share it.
+/// The test programs that use the shared cluster.
 const SHARING: [&str; 4] = ["cluster", "kube_proxy", "policy", "uninstall"];
 
 #[derive(Subcommand)]
 #[command(after_help = EXAMPLES)]
 pub(crate) enum Verb {
-    /// Download Kubernetes and a container runtime into ~/.cache/tartan-kubernetes. `up` and the tests do that, too.
+    /// Download Kubernetes and a container runtime into ~/.cache/tartan-kubernetes. `up` and the tests do this automatically.
     #[command(alias = "build")]
     Fetch,
     /// Bring up a cluster in network namespaces, and install Tartan on it (root).
@@ -42,13 +43,13 @@ pub(crate) enum Verb {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "FLAG")]
         flags: Vec<String>,
     },
-    /// Have its agents find the API server away, slow or wrong (root).
+    /// Make the API server unreachable, slow or faulty for the agents (root).
     Fault {
         /// Flags for `tartan-kubernetes fault`.
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "FLAG")]
         flags: Vec<String>,
     },
-    /// Take it down, or what is left of one (root).
+    /// Take a cluster down, or remove its leftovers (root).
     Down {
         /// Flags for `tartan-kubernetes down`.
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "FLAG")]
@@ -56,10 +57,10 @@ pub(crate) enum Verb {
     },
 }
 
-/// Does what the verb says.
+/// Runs a subcommand of `cargo xtask kubernetes`.
 ///
 /// # Errors
-/// When something cannot be built, or a cluster does not come up.
+/// Fails if a build fails or the cluster does not start.
 pub(crate) fn run(root: &Path, verb: &Verb) -> Result<()> {
     debian::ensure(&[debian::TO_BUILD, TO_RUN].concat())?;
     if let Verb::Up { .. } = verb {
@@ -78,17 +79,18 @@ pub(crate) fn run(root: &Path, verb: &Verb) -> Result<()> {
     run::shown(program(root)?.arg(word).args(flags))
 }
 
-/// Brings up the cluster that tests share, unless none of the tests in these files needs it; runs the tests, and takes it down.
+/// Starts the shared cluster, calls `tests`, and takes the cluster down. Starts no cluster if none of the test `programs` needs
+/// one.
 ///
 /// # Errors
-/// When the cluster does not come up, a test fails, or something of the cluster is left.
+/// Fails if the cluster does not start, a test fails, or the cluster cannot be removed completely.
 pub(crate) fn with_cluster(
     root: &Path,
     programs: &BTreeSet<String>,
     tests: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
     let is_needed = SHARING.iter().any(|program| programs.contains(*program));
-    // Nodes run these programs.
+    // Build the programs that the nodes run.
     run::shown(&mut run::cargo(root, &BUILD))?;
     if !prepare(root)? || !is_needed {
         return tests();
@@ -105,7 +107,8 @@ pub(crate) fn fetch(root: &Path) -> Result<()> {
     run(root, &Verb::Fetch)
 }
 
-/// Downloads and builds what clusters need. Returns false if micromamba is missing, in which case their tests are skipped.
+/// Downloads and builds everything that a cluster needs. Returns false if micromamba is missing. The cluster tests are then
+/// skipped.
 ///
 /// # Errors
 /// Fails if a download fails or the image cannot be built.
@@ -115,24 +118,24 @@ pub(crate) fn prepare(root: &Path) -> Result<bool> {
     if fetched.code() == Some(NO_MICROMAMBA) {
         return Ok(false);
     }
-    ensure!(fetched.success(), "Kubernetes cannot be downloaded; again: cargo xtask kubernetes fetch");
+    ensure!(fetched.success(), "cannot download Kubernetes; to retry, run: cargo xtask kubernetes fetch");
     build_image(root).map(|()| true)
 }
 
-/// The name of the cluster that tests of this run share.
+/// Returns the name of the cluster that the tests of this run share.
 pub(crate) fn shared_name() -> String {
     format!("tests-{}", std::process::id())
 }
 
-/// Makes the image that nodes run, and leaves it where `tartan-kubernetes` looks. The test build's programs are packed as they
-/// are: a static build takes longer than the tests.
+/// Builds the image that nodes run, and stores it where `tartan-kubernetes` expects it. The image contains the programs of the
+/// test build, because a static build would take longer than the tests.
 fn build_image(root: &Path) -> Result<()> {
     let folder = programs(root)?;
     let to = Some(folder.join("image"));
     image::run(root, &image::Options { programs: Some(folder), to })
 }
 
-/// `tartan-kubernetes`, as `cargo build` leaves it.
+/// Returns a command that runs `tartan-kubernetes` from the test build.
 fn program(root: &Path) -> Result<Command> {
     Ok(run::command(programs(root)?.join("tartan-kubernetes"), root, &[]))
 }

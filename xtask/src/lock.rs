@@ -1,7 +1,7 @@
-//! The lock on this machine's network, which scenarios take in `lab/scenarios/src/lib.rs`, too.
+//! The machine-wide lock for network tests. Scenarios take the same lock in `lab/scenarios/src/lib.rs`.
 //!
-//! Labs share it, as each lives in namespaces of its own. A test that measures time or looks at the whole machine
-//! holds it alone.
+//! Labs take a shared lock, because each lab has its own network namespaces. A test that measures time or inspects the whole
+//! machine takes an exclusive lock.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::OpenOptionsExt;
@@ -15,29 +15,29 @@ use nix::fcntl::{Flock, FlockArg};
 use crate::stop::Stop;
 
 const PATH: &str = "/run/lock/tartan-test";
-/// Set for a test whose caller holds the lock.
+/// The environment variable that tells a test that the test runner already holds the lock.
 pub(crate) const HELD: &str = "TARTAN_TEST_LOCK_HELD";
-/// How often a wait for the lock looks for a signal.
+/// How often to check for a signal while waiting for the lock.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// The lock, until it is dropped.
+/// A guard that releases the lock when it is dropped.
 pub(crate) struct Lock {
     _file: Flock<File>,
 }
 
 impl Lock {
-    /// Waits until nobody holds the lock alone.
+    /// Takes a shared lock, waiting until no process holds an exclusive lock.
     ///
     /// # Errors
-    /// When the file cannot be opened or a signal arrives.
+    /// Fails if the lock file cannot be opened or a signal arrives.
     pub(crate) fn shared(stop: &Stop) -> Result<Lock> {
         take(FlockArg::LockShared, stop)
     }
 
-    /// Waits until nobody else holds the lock.
+    /// Takes an exclusive lock, waiting until no other process holds the lock.
     ///
     /// # Errors
-    /// When the file cannot be opened or a signal arrives.
+    /// Fails if the lock file cannot be opened or a signal arrives.
     pub(crate) fn alone(stop: &Stop) -> Result<Lock> {
         take(FlockArg::LockExclusive, stop)
     }
@@ -47,7 +47,7 @@ fn take(how: FlockArg, stop: &Stop) -> Result<Lock> {
     if stop.is_requested() {
         bail!("stopped by a signal");
     }
-    // flock(2) works on any descriptor, so that a file of another user will do.
+    // flock(2) works on a read-only descriptor, so the file may belong to another user.
     let file = File::open(PATH)
         .or_else(|_| OpenOptions::new().write(true).create(true).truncate(false).mode(0o644).open(PATH));
     let file = file.with_context(|| format!("cannot open {PATH}"))?;
@@ -62,11 +62,12 @@ fn take(how: FlockArg, stop: &Stop) -> Result<Lock> {
     }
 }
 
-/// Waits on a thread of its own: the kernel serves those that sleep in flock(2), and a signal does not end that sleep.
+/// Waits for the lock on a separate thread. A blocking flock(2) call gets a place in the kernel's wait queue, but a signal does
+/// not interrupt it.
 fn wait(file: File, how: FlockArg, stop: &Stop) -> Result<Lock> {
     println!("waiting for other tests on this machine (lock {PATH})");
     let (sender, locked) = channel();
-    // If the wait is given up, nobody receives the lock, and it is released.
+    // If the caller stops waiting, the send fails and the lock is released.
     std::thread::spawn(move || sender.send(Flock::lock(file, how)));
     loop {
         match locked.recv_timeout(LOOK) {

@@ -1,4 +1,4 @@
-//! The machine we run on: who we are, and the lines a figure needs beside it.
+//! Information about this machine: the current user, cache directories, and the description that accompanies measurements.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -7,39 +7,40 @@ use anyhow::{Context, Result, bail};
 
 use crate::run;
 
-/// Whether our effective user is root.
+/// Returns true if the effective user is root.
 ///
 /// # Errors
-/// When /proc is not mounted.
+/// Fails if /proc is not mounted.
 pub(crate) fn is_root() -> Result<bool> {
-    // The owner of /proc/self is the effective user: proc(5).
+    // The effective user owns /proc/self. See proc(5).
     Ok(std::fs::metadata("/proc/self").context("cannot read /proc/self")?.uid() == 0)
 }
 
-/// Refuses early, before minutes of building.
+/// Checks that this process runs as root, so that a command can fail before a long build. `what` names the command in the
+/// error.
 ///
 /// # Errors
-/// When we are not root.
+/// Fails if the effective user is not root.
 pub(crate) fn require_root(what: &str) -> Result<()> {
     if !is_root()? {
-        bail!("{what} makes network namespaces and needs root: run it again as root");
+        bail!("{what} creates network namespaces and needs root: run it again as root");
     }
     Ok(())
 }
 
-/// Returns the folder of a cache below `~/.cache`, which need not exist.
+/// Returns the path of a cache directory under `~/.cache`. The directory may not exist yet.
 ///
 /// # Errors
-/// When the user has no home.
+/// Fails if `HOME` is not set.
 pub(crate) fn cache(name: &str) -> Result<PathBuf> {
-    let home = std::env::var_os("HOME").context("HOME is not set, so there is no place for a cache")?;
+    let home = std::env::var_os("HOME").context("cannot locate the cache directory: HOME is not set")?;
     Ok(PathBuf::from(home).join(".cache").join(name))
 }
 
-/// Machine, date and commit as a Markdown list.
+/// Returns a Markdown list of the CPU, kernel, date and commit.
 ///
 /// # Errors
-/// When `date` or /proc cannot be read.
+/// Fails if `date` cannot be run or /proc cannot be read.
 pub(crate) fn described(root: &Path) -> Result<String> {
     let cores = std::thread::available_parallelism()?;
     let kernel =
@@ -59,13 +60,13 @@ fn processor(cpuinfo: &str) -> &str {
     model.and_then(|line| line.split_once(": ")).map_or("model unknown", |(_, model)| model.trim())
 }
 
-/// Short hash, with `-dirty` when files differ from it; an unpacked archive has none.
+/// Returns the short commit hash, with `-dirty` if there are uncommitted changes. Returns `unknown` outside a git checkout.
 fn commit(root: &Path) -> String {
     let described = run::captured(&mut git(root, &["describe", "--always", "--dirty", "--exclude=*"]));
     described.map_or_else(|_| "unknown".to_owned(), |hash| hash.trim().to_owned())
 }
 
-/// `git` in the workspace, also when the checkout belongs to another user.
+/// Returns a `git` command for the workspace. The command works even if the checkout belongs to another user.
 pub(crate) fn git(root: &Path, arguments: &[&str]) -> std::process::Command {
     let mut command = run::command("git", root, &["-c", &format!("safe.directory={}", root.display())]);
     command.args(arguments);

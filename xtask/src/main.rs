@@ -1,4 +1,4 @@
-//! `cargo xtask`: everything about this workspace that is done more than once.
+//! `cargo xtask`: commands that build, test, benchmark and release this workspace.
 //!
 //! Each command is one module. Programs are started directly, never through a shell.
 
@@ -36,12 +36,12 @@ use clap::{Parser, Subcommand};
 
 const EXAMPLES: &str = "\
 Examples:
-  cargo xtask try                     a cluster of three nodes on this machine, and its matrix
+  cargo xtask try                     a cluster of three nodes on this machine, with a connectivity check
   cargo xtask try --family dual       the same with IPv4 and IPv6
   cargo xtask test                    everything CI runs
   cargo xtask test --only unit        one step of it
   cargo xtask tidy                    only the lints for the workspace, a second or two
-  cargo xtask bless                   accept the new golden texts, then read the diff";
+  cargo xtask bless                   accept the new snapshots, then read the diff";
 
 /// Build, try, check and measure Tartan.
 #[derive(Parser)]
@@ -62,7 +62,7 @@ enum Verb {
         after_help = "Each violation is one line: path, what, which lint. Exit code 1 when there is any."
     )]
     Tidy,
-    /// Run the tests and accept every golden text as it is now; shows what changed.
+    /// Run the tests, update every snapshot to the current output, and show what changed.
     #[command(after_help = "Example:\n  cargo xtask bless && git diff        read before you commit")]
     Bless,
     /// Build a Debian package, and an archive of static programs for other systems.
@@ -73,14 +73,14 @@ enum Verb {
     Release(release::Options),
     /// Build the programs of earlier releases into ~/.cache/tartan-releases, for tests of upgrades; takes minutes.
     Releases,
-    /// Fill ~/.cache/tartan-vm with Debian's kernels and what runs them, for tests on them; takes minutes (root).
+    /// Fill ~/.cache/tartan-vm with Debian's kernels and the tools to boot them, for VM tests; takes minutes (root).
     Kernels,
-    /// Download Envoy into ~/.cache/tartan-envoy, for tests of rules about requests.
+    /// Download Envoy into ~/.cache/tartan-envoy, for tests of HTTP policy rules.
     Envoy,
     /// Run Kubernetes on this machine: real kubelets and container runtimes in network namespaces.
     #[command(subcommand)]
     Kubernetes(kubernetes::Verb),
-    /// Measure and write bench/RESULTS.md (root).
+    /// Run the benchmarks and write bench/RESULTS.md (root).
     #[command(after_help = "Example:\n  cargo xtask bench && git diff bench/RESULTS.md")]
     Bench,
     /// Run the long tests (random faults, killed agents, thousands of pods) and print their results (root).
@@ -116,11 +116,12 @@ fn dispatch(verb: Verb, root: &std::path::Path) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The folder above this crate: asked of cargo at run time, so that a moved checkout still works.
+/// Returns the workspace root, which is the parent directory of this crate. Reads the path from cargo at run time, so that a
+/// moved checkout still works.
 fn workspace_root() -> Result<PathBuf> {
     let manifest =
         std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
-    let root = PathBuf::from(manifest).parent().map(PathBuf::from).context("xtask has no folder above it")?;
+    let root = PathBuf::from(manifest).parent().map(PathBuf::from).context("the xtask directory has no parent")?;
     anyhow::ensure!(
         root.join("Cargo.toml").is_file(),
         "no Cargo.toml in {}: run `cargo xtask`",

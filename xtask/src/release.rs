@@ -22,7 +22,7 @@ pub(crate) struct Options {
     to: Option<PathBuf>,
 }
 
-/// Builds the files, and writes their checksums last, so that an incomplete release has none.
+/// Builds the release files. Writes the checksum file last, so that an incomplete release does not have one.
 ///
 /// # Errors
 /// Fails if a cross-compiler is missing, a build fails, or lintian finds an error in a package.
@@ -62,7 +62,7 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Packs the Helm chart, whose files must be in a directory with the chart's name.
+/// Packs the Helm chart. Helm requires the files in the archive to be in a directory named after the chart.
 fn chart(root: &Path, to: &Path) -> Result<PathBuf> {
     let chart = to.join(format!("tartan-{VERSION}.tgz"));
     image::tar(&root.join("deploy"), &["--gzip", "--transform=s/^chart/tartan/", "chart"], &chart)?;

@@ -1,4 +1,4 @@
-//! `cargo xtask releases`: builds earlier commits into a cache, for tests of upgrades.
+//! `cargo xtask releases`: builds earlier commits into a cache, for upgrade tests.
 
 use std::fs;
 use std::path::Path;
@@ -8,13 +8,13 @@ use anyhow::{Context, Result};
 use crate::target::{PROGRAMS, Target};
 use crate::{dist, image, machine, run};
 
-/// Builds what the cache lacks: the programs of release 0.1.0, the programs and the image of commit 24696540, and the Debian
-/// package of commit 54023dff.
+/// Builds the missing cache entries: the programs of release 0.1.0, the programs and the image of commit 24696540, and the
+/// Debian package of commit 54023dff.
 ///
 /// # Errors
 /// Fails if a commit cannot be checked out or built.
 pub(crate) fn run(root: &Path) -> Result<()> {
-    // The test of this package measures no times, so it uses the profile that builds fastest.
+    // The test that uses this package does not measure time, so use the profile that builds fastest.
     build_once(root, "54023dff", "54023dff", |source, to| {
         build(source, "try")?;
         run::shown(

@@ -1,4 +1,4 @@
-//! Starting programs: shown before they run, streamed while they run, with errors that name them.
+//! Helpers that run external programs. They print the command line, stream the output, and name the command in errors.
 
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, Write};
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 
-/// A `cargo` command in the workspace, by the cargo that started us.
+/// Returns a `cargo` command that runs in the workspace. It uses the same cargo binary that started xtask.
 pub(crate) fn cargo(root: &Path, arguments: &[&str]) -> Command {
     let program = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = without_cargo_variables(program);
@@ -16,7 +16,8 @@ pub(crate) fn cargo(root: &Path, arguments: &[&str]) -> Command {
     command
 }
 
-/// A command without the variables by which cargo describes xtask: build scripts would read them and be run again.
+/// Returns a command without the `CARGO_PKG_*` and `CARGO_MANIFEST_*` variables that cargo set for xtask. Build scripts read
+/// these variables, so cargo would rerun the scripts.
 pub(crate) fn without_cargo_variables(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
@@ -30,17 +31,17 @@ pub(crate) fn without_cargo_variables(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
-/// A command with its arguments, started in `root`.
+/// Returns a command with the given arguments and `root` as its working directory.
 pub(crate) fn command(program: impl AsRef<OsStr>, root: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(program);
     command.current_dir(root).args(arguments);
     command
 }
 
-/// Shows the command and runs it on our own terminal.
+/// Prints the command line, and runs the command with this process's standard streams.
 ///
 /// # Errors
-/// When it cannot be started or does not end with 0.
+/// Fails if the command cannot be started or exits with a nonzero status.
 pub(crate) fn shown(command: &mut Command) -> Result<()> {
     announce(command);
     let status = command.status().with_context(|| format!("cannot start `{}`", line_of(command)))?;
@@ -50,18 +51,18 @@ pub(crate) fn shown(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// Shows the command, runs it, and lets `see` read each line of its output after we passed it on.
+/// Prints the command line and runs the command. Prints each line of its standard output, then passes the line to `see`.
 ///
 /// # Errors
-/// When it cannot be started or read, or does not end with 0.
+/// Fails if the command cannot be started, its output cannot be read, or it exits with a nonzero status.
 pub(crate) fn streamed(command: &mut Command, see: impl FnMut(&str)) -> Result<()> {
     streamed_as(command, |_| Ok(()), see)
 }
 
-/// As [`streamed`]; `begun` gets the command once it runs.
+/// Runs a command like [`streamed`], and calls `begun` with the child process as soon as it has started.
 ///
 /// # Errors
-/// As [`streamed`], and when `begun` fails.
+/// Fails in the same cases as [`streamed`], or if `begun` fails.
 pub(crate) fn streamed_as(
     command: &mut Command,
     begun: impl FnOnce(&Child) -> Result<()>,
@@ -83,10 +84,10 @@ pub(crate) fn streamed_as(
     Ok(())
 }
 
-/// What the command writes to its standard output; its errors go to ours.
+/// Runs the command and returns its standard output. Its standard error goes to this process's standard error.
 ///
 /// # Errors
-/// When it cannot be started or does not end with 0.
+/// Fails if the command cannot be started or exits with a nonzero status.
 pub(crate) fn captured(command: &mut Command) -> Result<String> {
     let output = command
         .stderr(Stdio::inherit())
@@ -98,13 +99,13 @@ pub(crate) fn captured(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Whether the command runs and ends with 0, said to nobody.
+/// Runs the command silently, and returns true if it succeeds.
 pub(crate) fn works(command: &mut Command) -> bool {
     let status = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
     status.is_ok_and(|status| status.success())
 }
 
-/// A duration as people read it: `4.2 s`, `3 min 07 s`.
+/// Formats a duration for display, such as `4.2 s` or `3 min 07 s`.
 pub(crate) fn spoken(duration: Duration) -> String {
     let seconds = duration.as_secs();
     if seconds < 60 {
@@ -125,7 +126,8 @@ fn line_of(command: &Command) -> String {
     words.map(OsStr::to_string_lossy).collect::<Vec<_>>().join(" ")
 }
 
-/// Bytes that are no UTF-8 are passed on as they are: a test may print anything.
+/// Copies each line of `output` to `out`, and passes it to `see`. Invalid UTF-8 is copied unchanged, because a test may print
+/// any bytes.
 fn pass_on(mut output: impl BufRead, out: &mut impl Write, see: &mut impl FnMut(&str)) -> Result<()> {
     let mut line = Vec::new();
     while output.read_until(b'\n', &mut line)? > 0 {

@@ -1,4 +1,4 @@
-//! `cargo xtask soak`: run what takes minutes, and keep its figures beside the machine's description.
+//! `cargo xtask soak`: runs the long tests, and records their results with a description of the machine.
 
 mod rows;
 
@@ -22,17 +22,17 @@ use rows::Row;
 const EXAMPLES: &str = "\
 Examples:
   cargo xtask soak                             all rows: more than an hour
-  cargo xtask soak --only sets --only sleeve   two rows, by the test programs of `cargo xtask test`
-  cargo xtask soak --only kills                a row with times: first everything is built for release";
+  cargo xtask soak --only sets --only sleeve   two rows, with the same build as `cargo xtask test`
+  cargo xtask soak --only kills                a row that measures time, so it needs a release build";
 
-/// Where the table of a complete run goes, below the workspace. `bench/SOAK.md` summarizes it.
+/// The file that receives the results of a complete run, relative to the workspace. `bench/SOAK.md` summarizes it.
 const OUTPUT: &str = "target/soak.md";
-/// Begins a row that a test prints, wherever it stands in a line.
+/// The marker that a test prints before a row for the results table. It may appear anywhere in a line.
 const MARK: &str = "SOAK-ROW ";
 const HEADER: &str = "| what | figure | aim | took |\n|---|---|---|---|\n";
-/// Has tests assert the times that Tartan promises.
+/// The environment variable that makes tests assert Tartan's timing guarantees.
 const PROMISED_TIMES: &str = "TARTAN_PROMISED_TIMES";
-/// How often a run looks for a signal.
+/// How often to check for a signal while tests run.
 const LOOK: Duration = Duration::from_millis(100);
 
 #[derive(Args)]
@@ -43,10 +43,11 @@ pub(crate) struct Options {
     only: Vec<String>,
 }
 
-/// Runs the chosen rows, also after one has failed, and shows their table. Writes it when all rows were run and passed.
+/// Runs the selected rows, continuing after a failure, and prints the results table. Also writes the table to a file if all
+/// rows ran and passed.
 ///
 /// # Errors
-/// When we are not root, a row fails, or a signal stops the run; no lab is left in any case.
+/// Fails if the user is not root, a row fails, or a signal stops the run. No lab is left running in any case.
 pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
     machine::require_root("`cargo xtask soak`")?;
     debian::ensure(&[debian::TO_BUILD, debian::TO_TEST].concat())?;
@@ -65,30 +66,31 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
     }
     println!("\n{table}");
     ensure!(!stop.is_requested(), "stopped by a signal");
-    ensure!(failed.is_empty(), "rows failed; again: cargo xtask soak --only {}", failed.join(" --only "));
+    ensure!(failed.is_empty(), "some rows failed; to rerun them: cargo xtask soak --only {}", failed.join(" --only "));
     if options.only.is_empty() { write(root, &table) } else { Ok(()) }
 }
 
-/// Builds what a row needs, runs its tests, and adds its lines to the table.
+/// Builds what a row needs, runs the row's tests, and appends their results to `table`.
 fn run_row(root: &Path, row: &Row, stop: &Stop, table: &mut String) -> Result<()> {
-    // The whole workspace, as in `cargo xtask test`: for one package cargo would build dependencies again with other features.
+    // Build the whole workspace, as `cargo xtask test` does. For a single package, cargo would rebuild the dependencies with
+    // different features.
     let cargo = |words: &[&str]| {
         let mut command = run::cargo(root, words);
         command.arg("--workspace").args(row.is_optimized.then_some("--release"));
         command
     };
-    // Tests run the programs of their own profile.
+    // Tests run the programs that were built with the same cargo profile, so build those first.
     run::shown(&mut cargo(&["build", "--bins", "--test", row.program]))?;
     (row.prepare)(root)?;
     let test = ["test", "--test", row.program];
     run::shown(cargo(&test).arg("--no-run"))?;
     let mut tests = cargo(&test);
-    // Tests that CI does not run are ignored.
+    // Tests that CI does not run are marked `#[ignore]`, so include them.
     tests.args(["--", row.tests, "--include-ignored", "--test-threads=1", "--nocapture"]).envs(row.variable);
     tests.envs(row.is_timed.then_some((PROMISED_TIMES, "1")));
     let (mut output, start) = (TestOutput::default(), Instant::now());
     let ended = stream(&mut tests, stop, |line| output.see(line));
-    let outcome = ended.and_then(|()| output.outcome.context("no test has run: correct the row"));
+    let outcome = ended.and_then(|()| output.outcome.context("no test ran: check the row's test filter"));
     let took = start.elapsed();
     let figure = match &outcome {
         Ok(figure) => *figure,
@@ -103,7 +105,8 @@ fn run_row(root: &Path, row: &Row, stop: &Stop, table: &mut String) -> Result<()
     outcome.map(drop)
 }
 
-/// Runs tests and passes their output on. A signal ends them: we wait until they have taken their labs down.
+/// Runs tests and forwards their output. If a signal arrives, sends SIGTERM to the tests and waits until they have removed
+/// their labs.
 fn stream(tests: &mut Command, stop: &Stop, see: impl FnMut(&str)) -> Result<()> {
     let (running, end) = channel::<()>();
     thread::scope(|scope| {
@@ -112,9 +115,10 @@ fn stream(tests: &mut Command, stop: &Stop, see: impl FnMut(&str)) -> Result<()>
             scope.spawn(move || {
                 while end.recv_timeout(LOOK) == Err(RecvTimeoutError::Timeout) {
                     if stop.is_requested() {
-                        // Standard output is held by what passes the tests' lines on.
-                        eprintln!("\nstopping; the lab goes first");
-                        // The tests may have just ended.
+                        // Use standard error, because the thread that forwards the tests' output holds the lock on standard
+                        // output.
+                        eprintln!("\nstopping; removing the lab first");
+                        // Ignore the error: the tests may have just exited.
                         killpg(group, Signal::SIGTERM).ok();
                         break;
                     }
@@ -122,18 +126,18 @@ fn stream(tests: &mut Command, stop: &Stop, see: impl FnMut(&str)) -> Result<()>
             });
             Ok(())
         };
-        // A group of its own: Ctrl-C reaches it only through us, and once.
+        // Use a separate process group, so that Ctrl-C reaches the tests only once, through this process.
         let outcome = run::streamed_as(tests.process_group(0), pass_signals_on, see);
         drop(running);
         outcome
     })
 }
 
-/// What the tests of a row have printed for the table.
+/// The results parsed from the output of a row's tests.
 #[derive(Default)]
 struct TestOutput {
     rows: String,
-    /// None as long as no test has run to its end.
+    /// `passed` or `skipped`, or `None` if no test has finished yet.
     outcome: Option<&'static str>,
 }
 

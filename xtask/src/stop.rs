@@ -1,4 +1,4 @@
-//! Ctrl-C: the signals that ask this program to end, so that it can clean up first.
+//! Catches termination signals such as Ctrl-C, so that this program can clean up before it exits.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,15 +6,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context, Result};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
-/// Whether SIGINT, SIGTERM or SIGHUP has arrived.
+/// A shared flag that is set when SIGINT, SIGTERM or SIGHUP arrives.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Stop(Arc<AtomicBool>);
 
 impl Stop {
-    /// Catches the three signals from now on: they no longer end this process.
+    /// Installs handlers for SIGINT, SIGTERM and SIGHUP. These signals then set the flag instead of terminating the process.
     ///
     /// # Errors
-    /// When the kernel refuses a signal handler.
+    /// Fails if a signal handler cannot be installed.
     pub(crate) fn on_signals() -> Result<Stop> {
         let stop = Stop::default();
         for signal in [SIGINT, SIGTERM, SIGHUP] {
@@ -23,7 +23,7 @@ impl Stop {
         Ok(stop)
     }
 
-    /// Whether a signal has arrived.
+    /// Returns true if a termination signal has arrived.
     pub(crate) fn is_requested(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }

@@ -10,7 +10,7 @@ use crate::{debian, dist, run};
 /// The programs that Tartan ships.
 pub(crate) const PROGRAMS: [&str; 3] = ["tartand", "tartan", "tartan-cni"];
 
-/// An architecture, by the name that Rust and GCC use.
+/// A CPU architecture, identified by the name that Rust and GCC use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Target {
     pub(crate) cpu: &'static str,
@@ -20,7 +20,7 @@ impl Target {
     pub(crate) const NATIVE: Target = Target { cpu: std::env::consts::ARCH };
     pub(crate) const RELEASED: [Target; 2] = [Target { cpu: "x86_64" }, Target { cpu: "aarch64" }];
 
-    /// Returns the name that Debian and OCI images use.
+    /// Returns the architecture name that Debian and OCI images use.
     pub(crate) fn name(self) -> &'static str {
         match self.cpu {
             "x86_64" => "amd64",
@@ -29,10 +29,10 @@ impl Target {
         }
     }
 
-    /// Installs the cross-compiler and the libraries, if this is not the machine's architecture.
+    /// Installs the cross-compiler and libraries for this architecture. Does nothing for the native architecture.
     ///
     /// # Errors
-    /// Fails with the command to run if Rust or dpkg is not set up for the architecture.
+    /// Fails if Rust or dpkg is not set up for the architecture. The error names the command that fixes this.
     pub(crate) fn prepare(self, root: &Path) -> Result<()> {
         let Some(triple) = self.cross_triple() else { return Ok(()) };
         let name = self.name();
@@ -57,20 +57,14 @@ impl Target {
     }
 
     /// Builds dynamically linked programs, and returns their directory.
-    ///
-    /// # Errors
-    /// Fails if the build fails.
     pub(crate) fn build(self, root: &Path) -> Result<PathBuf> {
         run::shown(self.cargo(root, "build").args(PROGRAMS.map(|program| format!("--package={program}"))))?;
         Ok(self.output(root).join("release"))
     }
 
     /// Builds statically linked programs, and returns their directory.
-    ///
-    /// # Errors
-    /// Fails if the build fails.
     pub(crate) fn build_static(self, root: &Path) -> Result<PathBuf> {
-        // Since Debian 13, libelf needs zstd, which no crate links.
+        // Since Debian 13, libelf depends on zstd. No crate links zstd, so add it explicitly.
         let libelf = run::captured(&mut run::command("pkg-config", root, &["--static", "--libs", "libelf"]))?;
         let zstd: &[&str] = if libelf.contains("-lzstd") { &["-l", "zstd"] } else { &[] };
         let (built, programs) = (self.output(root).join("release"), self.output(root).join("static"));

@@ -1,4 +1,4 @@
-//! `cargo xtask test`: everything CI runs, in one order.
+//! `cargo xtask test`: runs all CI steps in a fixed order.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -28,15 +28,15 @@ pub(crate) struct Options {
     /// Run only this step (may be given several times; the order stays CI's).
     #[arg(long, value_name = "STEP")]
     only: Vec<Step>,
-    /// List the steps and do nothing.
+    /// List the steps without running them.
     #[arg(long)]
     list: bool,
-    /// Fill every cache first, and fail on a skipped test unless the kernel forces the skip.
+    /// Fill every cache first, and fail on a skipped test unless the kernel lacks a feature that it needs.
     #[arg(long)]
     all: bool,
     #[command(flatten)]
     filter: Filter,
-    /// How many scenarios run at once, and half as many that mostly wait; without it, two more than there are cores.
+    /// How many scenarios run at once; half as many mostly idle ones run in addition [default: the number of cores plus 2].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     labs: Option<u16>,
 }
@@ -57,21 +57,22 @@ pub(crate) enum Step {
     Kubernetes,
 }
 
-/// Tests that run at once beside one for each core. Most of them wait for servers and time limits, but an agent's start takes a core
-/// for a moment, and tests look at what other nodes do in less than a second.
+/// How many tests run concurrently in addition to one per core. Most tests wait for servers and timeouts. The number is still
+/// small, because starting an agent briefly occupies a core, and some tests expect other nodes to react within a second.
 const MORE: usize = 2;
 
-/// Runs the chosen steps; the last line is the sum of all tests.
+/// Runs the selected steps. The last line of output gives the totals of all tests.
 ///
 /// # Errors
-/// When the chosen steps need root and we are not. A failed step is reported on the way and results in exit code 1.
+/// Fails if a selected step needs root and the user is not root. A failed step is not an error: it is printed, and results in
+/// exit code 1.
 pub(crate) fn run(root: &Path, options: &Options) -> Result<ExitCode> {
     if options.list {
         list();
         return Ok(ExitCode::SUCCESS);
     }
     let steps = chosen(options);
-    // With a filter, only the build shows whether these steps have tests.
+    // With a filter, check privileges later: only the build shows whether the steps that need root have any matching tests.
     if options.filter.is_empty() {
         steps.iter().try_for_each(|step| step.check_privileges())?;
     }
@@ -93,7 +94,7 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<ExitCode> {
 }
 
 impl Step {
-    /// What the step runs, for people.
+    /// Returns a description of the step for display.
     fn purpose(self) -> &'static str {
         match self {
             Step::Packages => "install missing Debian packages, look for rustfmt and clippy",
@@ -133,7 +134,7 @@ fn list() {
     }
 }
 
-/// Without `--only`, a filter selects the steps that build and run tests.
+/// Returns the steps to run. If there is a test filter but no `--only`, returns only the steps that build and run tests.
 fn chosen(options: &Options) -> Vec<Step> {
     let wanted = |step: &Step| match step {
         Step::Caches if options.all => true,
@@ -145,17 +146,17 @@ fn chosen(options: &Options) -> Vec<Step> {
     Step::value_variants().iter().copied().filter(wanted).collect()
 }
 
-/// One run of `cargo xtask test`.
+/// The state of one run of `cargo xtask test`.
 struct Run<'a> {
     root: &'a Path,
     stop: Stop,
     cores: usize,
     labs: usize,
-    /// Whether it runs every step with every test.
+    /// True if the run includes every step and every test.
     is_whole: bool,
     crates: Crates<'a>,
     options: &'a Options,
-    /// Whether the build has already run clippy on every target, without a warning.
+    /// True if the build step has already run clippy on every target without warnings.
     is_linted: bool,
     tally: Tally,
 }
@@ -171,7 +172,7 @@ impl Run<'_> {
                 step.name(),
                 if self.options.all { " --all" } else { "" }
             ));
-            // Later steps need the results of these.
+            // Stop if later steps depend on the failed step, or if a signal has arrived.
             if matches!(step, Step::Packages | Step::Build | Step::Caches) || self.stop.is_requested() {
                 break;
             }
@@ -182,7 +183,8 @@ impl Run<'_> {
         println!("\ntotal: {}", run::spoken(begin.elapsed()));
         for failure in &failures {
             println!("{failure}");
-            // A failed lint or build has no tests to count, but the sum must not look green.
+            // A failed lint or build has no failed tests. Count at least one failure, so that the totals do not look like a
+            // success.
             self.tally.failed = self.tally.failed.max(1);
         }
         println!("{}{}", self.tally.reasons(), self.tally);
@@ -222,7 +224,8 @@ impl Run<'_> {
         }
     }
 
-    /// Runs tests that need root and downloads, if the filter selects any.
+    /// Runs the scenarios or the Kubernetes tests, which need root and downloads. Does nothing if the filter selects none of
+    /// them.
     fn in_labs(&mut self, step: Step, part: Part) -> Result<()> {
         let programs = testing::programs(self.root, part, &self.options.filter)?;
         if programs.is_empty() {
@@ -237,7 +240,7 @@ impl Run<'_> {
             envoy::run(self.root)?;
             return self.tests(part, self.labs);
         }
-        // Tests without kubelets mostly wait, but an API server's start takes a core.
+        // Tests without kubelets are mostly idle, but starting an API server occupies a core.
         let at_once = self.cores + 1;
         kubernetes::with_cluster(self.root, &programs, || self.tests(part, at_once))
     }
@@ -252,8 +255,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Builds programs and tests by one command, so that both cores have work while a large crate is parsed or a program is
-    /// linked. A whole run has then compiled every dependency, and keeps them even if a test fails.
+    /// Builds programs and tests with one cargo command, which keeps all cores busy while a large crate is parsed or a program
+    /// is linked. A full run then saves the compiled dependencies to the cache, so that they are kept even if a test fails.
     fn build(&mut self) -> Result<()> {
         let targets = ["--workspace", "--bins", "--tests"];
         if self.is_whole && self.crates.is_first_build() {
@@ -279,7 +282,7 @@ impl Run<'_> {
     }
 }
 
-/// Downloads come first, because they are more likely to fail than the long builds.
+/// Fills all test caches. Downloads come first, because they are more likely to fail than the long builds.
 fn fill_caches(root: &Path) -> Result<()> {
     envoy::run(root)?;
     kubernetes::fetch(root)?;

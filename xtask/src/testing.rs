@@ -1,4 +1,4 @@
-//! Running the workspace's tests: a process for each, several at once, each with a time limit.
+//! The workspace's test runner. It runs several tests at once, each in its own process and with a time limit.
 
 mod choice;
 mod filter;
@@ -24,22 +24,22 @@ pub(crate) use report::{SKIPPED, Tally};
 use runner::Runner;
 use suite::{Split, Suite};
 
-/// How long a test may take. The slowest one takes a quarter of it on two cores.
+/// The time limits for one test. On two cores, the slowest test takes a quarter of the `end` limit.
 const LIMITS: Limits = Limits { slow: Duration::from_secs(60), end: Duration::from_secs(240) };
 
-/// A part of the workspace's tests.
+/// A group of the workspace's tests, by the environment that they need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Part {
-    /// Those that need no lab.
+    /// Tests that need no lab.
     Unit,
-    /// Those that need a lab.
+    /// Tests that need a lab.
     Scenarios,
-    /// Those that need a cluster of Kubernetes.
+    /// Tests that need a Kubernetes cluster.
     Kubernetes,
 }
 
 impl Part {
-    /// The part that the tests of a package belong to.
+    /// Returns the group that a package's tests belong to.
     fn of(package: &str) -> Part {
         match package {
             "tartan-scenarios" => Part::Scenarios,
@@ -53,24 +53,24 @@ impl Part {
 pub(crate) struct Selection<'a> {
     pub(crate) part: Part,
     pub(crate) filter: &'a Filter,
-    /// Makes a skipped test fail, unless the kernel forces the skip.
+    /// Whether a skipped test counts as failed, unless it was skipped because the kernel lacks a feature.
     pub(crate) forbids_skips: bool,
-    /// How many tests run at once, apart from those that need the machine alone.
+    /// How many tests run concurrently. This does not apply to tests that need exclusive use of the machine.
     pub(crate) at_once: usize,
-    /// What insta does with a golden text that differs.
+    /// What insta does if a test's output differs from its snapshot.
     pub(crate) golden: Golden,
 }
 
-/// What insta does with a golden text that differs.
+/// What insta does if a test's output differs from its snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Golden {
     /// The test fails and no file changes.
     Check,
-    /// The new text is accepted.
+    /// The snapshot is updated to the new output.
     Accept,
 }
 
-/// Builds the selected tests, and returns the names of the programs that have any.
+/// Builds the selected tests, and returns the names of the test programs that contain at least one of them.
 pub(crate) fn programs(root: &Path, part: Part, filter: &Filter) -> Result<BTreeSet<String>> {
     let Split { alone, waiting, busy } = Suite::build(root, part, filter)?.split()?;
     Ok(alone.into_iter().flatten().chain(waiting).chain(busy).map(|test| test.target).collect())
@@ -79,7 +79,7 @@ pub(crate) fn programs(root: &Path, part: Part, filter: &Filter) -> Result<BTree
 /// Builds the selected tests, runs all of them and adds the result to `tally`.
 ///
 /// # Errors
-/// When the build fails, a test fails, or a signal stops the run.
+/// Fails if the build fails, a test fails, or a signal stops the run.
 pub(crate) fn run(root: &Path, selection: &Selection<'_>, stop: &Stop, tally: &mut Tally) -> Result<()> {
     let suite = Suite::build(root, selection.part, selection.filter)?;
     let tests = suite.split()?;
@@ -103,7 +103,8 @@ pub(crate) fn run(root: &Path, selection: &Selection<'_>, stop: &Stop, tally: &m
     }
 }
 
-/// Runs the tests that share the machine, then the others one by one, or as their manifest has them together.
+/// Runs the tests that can share the machine. Then runs the exclusive tests one at a time, or in the groups that their
+/// Cargo.toml defines.
 fn run_all(runner: &Runner<'_>, tests: &Split, at_once: usize) -> Result<()> {
     let Split { alone, waiting, busy } = tests;
     if !(waiting.is_empty() && busy.is_empty()) {
@@ -120,8 +121,8 @@ fn run_all(runner: &Runner<'_>, tests: &Split, at_once: usize) -> Result<()> {
     Ok(())
 }
 
-/// Makes `/run/netns` a mount point that stays, as any `ip netns add` does. Otherwise the first lab would mount it and the
-/// last one unmount it, perhaps while another test creates a namespace there.
+/// Makes `/run/netns` a permanent mount point, which is a side effect of `ip netns add`. Otherwise the first lab would mount it
+/// and the last lab would unmount it, possibly while another test creates a namespace there.
 fn keep_namespace_folder(root: &Path) -> Result<()> {
     let name = format!("tartan-test-{}", std::process::id());
     for verb in ["add", "delete"] {

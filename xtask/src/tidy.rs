@@ -1,6 +1,6 @@
 //! `cargo xtask tidy`: lints for the whole workspace.
 //!
-//! Each lint is a pure function over a [`Workspace`], a value, so that a test can feed it a violation.
+//! Each lint is a pure function of a [`Workspace`] value, so a test can pass it a workspace that contains a violation.
 
 mod agent;
 mod code;
@@ -16,10 +16,10 @@ use anyhow::{Result, bail};
 
 use workspace::{Breach, Workspace};
 
-/// Reads the workspace and runs every lint; each violation is one line.
+/// Reads the workspace, runs every lint, and prints one line per violation.
 ///
 /// # Errors
-/// When the workspace cannot be read or a lint finds something.
+/// Fails if the workspace cannot be read or a lint finds a violation.
 pub(crate) fn run(root: &Path) -> Result<()> {
     let workspace = read::workspace(root)?;
     let breaches = breaches(&workspace);

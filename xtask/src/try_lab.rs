@@ -1,4 +1,4 @@
-//! `cargo xtask try`: a cluster on this machine, from nothing to a full matrix.
+//! `cargo xtask try`: builds Tartan, starts a cluster on this machine, and checks connectivity between all pods.
 
 use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
@@ -16,12 +16,12 @@ Examples:
   cargo xtask try --family dual            any flag of `tartan lab up` may follow
   cargo xtask try --nodes 5 --name blue    a second lab beside the first";
 
-/// Used unless the caller gives the same flag.
+/// Default flags for `tartan lab up`. Each applies unless the user gives the same flag or `--demo`.
 const DEFAULTS: [(&str, &str); 3] = [("--preset", "flannel"), ("--nodes", "3"), ("--pods", "2")];
-/// The lab that is started for the page, if the first one is not the demo.
+/// The name of the extra lab that is started to show the web UI, if the first lab is not the demo.
 const DEMO_NAME: &str = "demo";
 const DEFAULT_NAME: &str = "lab";
-/// Where labs keep the files of their nodes, a folder each.
+/// The directory with one subdirectory of node files for each lab.
 const LABS: &str = "/run/tartan-lab";
 
 #[derive(Args)]
@@ -32,17 +32,17 @@ pub(crate) struct Options {
     up: Vec<String>,
 }
 
-/// Builds, brings the lab up, shows it, and offers to take it down.
+/// Builds the programs, starts the lab, shows its status, and offers to take it down.
 ///
 /// # Errors
-/// When we are not root, a build or the lab fails, or a pod does not reach another.
+/// Fails if the user is not root, the build or the lab fails, or a pod cannot reach another pod.
 pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
     machine::require_root("`cargo xtask try`")?;
     println!("1/4 checking the build dependencies");
     debian::ensure(debian::TO_BUILD)?;
     println!("\n2/4 building the three programs (minutes the first time, seconds after)");
     let words = ["build", "--profile", "try", "-p", "tartan", "-p", "tartand", "-p", "tartan-cni"];
-    // That leaves out the store `kubernetes`.
+    // `--no-default-features` leaves out the `kubernetes` store.
     run::shown(run::cargo(root, &words).arg("--no-default-features"))?;
     let lab =
         Lab { root, program: program(root)?, name: value_of(&options.up, "--name").unwrap_or(DEFAULT_NAME) };
@@ -50,7 +50,7 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
     lab.up(&options.up)?;
     println!("\n4/4 checking status and connectivity");
     if has(&options.up, "--demo") {
-        // Its policies deny most pairs of pods, so it has no matrix to check.
+        // Skip the connectivity matrix, because the demo's policies deny traffic between most pods.
         lab.lab("status")?;
         if is_interactive() && said_yes("\nserve the live page of its traffic? [y/N] ")? {
             return lab.serve_page();
@@ -114,7 +114,7 @@ impl Lab<'_> {
         );
     }
 
-    /// Runs until the user interrupts it.
+    /// Serves the web UI until the user interrupts it.
     fn serve_page(&self) -> Result<()> {
         println!("\nThe lab stays up after Ctrl-C. To take it down:\n  {}\n", self.down_command());
         run::shown(&mut run::command(&self.program, self.root, &["--lab", self.name, "ui"]))
@@ -136,13 +136,13 @@ impl Lab<'_> {
         if self.name == DEFAULT_NAME { String::new() } else { format!(" --name {}", self.name) }
     }
 
-    /// As one types it in the workspace.
+    /// Returns the program's path as the user would type it in the workspace root.
     fn spoken_program(&self) -> String {
         self.program.strip_prefix(self.root).unwrap_or(&self.program).display().to_string()
     }
 }
 
-/// The program `tartan` in cargo's target folder, beside those that `tartan lab` starts.
+/// Returns the path of `tartan` in cargo's target directory. The programs that `tartan lab` starts are in the same directory.
 fn program(root: &Path) -> Result<PathBuf> {
     let mut question = cargo_metadata::MetadataCommand::new();
     let answer =
@@ -199,7 +199,8 @@ mod tests {
         );
     }
 
-    /// No other step builds the agent without that store.
+    /// `cargo xtask try` builds the agent without the `kubernetes` store. No CI step does that, so check that only one file
+    /// refers to the store.
     #[test]
     fn only_the_start_of_a_backend_names_the_store_kubernetes() {
         let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("../apps/tartand/src");

@@ -1,4 +1,4 @@
-//! Checks the types and the style of the page of `tartan ui`. Only this step needs Node.js.
+//! Type-checks and lints the web page of `tartan ui`. This is the only step that needs Node.js.
 
 use std::path::Path;
 

@@ -6,7 +6,8 @@ use anyhow::Result;
 
 use crate::{machine, run};
 
-/// Runs the actionlint in `PATH`, or installs one into a cache with micromamba. Returns false if neither is available.
+/// Runs actionlint from `PATH`, or from a cache into which micromamba installs it. Returns false if neither actionlint nor
+/// micromamba is available.
 pub(crate) fn check(root: &Path) -> Result<bool> {
     let is_installed = |program: &str| run::works(&mut run::command(program, root, &["--version"]));
     let cache = machine::cache("tartan-actionlint")?.join("environment");

@@ -2,17 +2,16 @@
 
 use std::time::Duration;
 
-/// Random numbers that follow from a seed (SplitMix64).
+/// A seeded pseudorandom number generator (SplitMix64).
 #[derive(Debug, Clone)]
 pub struct Random(u64);
 
 impl Random {
-    /// The numbers of a seed.
     pub fn new(seed: u64) -> Random {
         Random(seed)
     }
 
-    /// The next number.
+    /// Returns the next random number.
     pub fn number(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -21,24 +20,24 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number below `end`, which is not 0.
+    /// Returns a random number below `end`, which must not be 0.
     pub fn below(&mut self, end: usize) -> usize {
-        usize::try_from(self.number() % end as u64).expect("it is below a usize")
+        usize::try_from(self.number() % end as u64).expect("the remainder fits in usize")
     }
 
-    /// True in so many of a hundred cases.
+    /// Returns true with a probability of `cases` percent.
     pub fn percent(&mut self, cases: usize) -> bool {
         self.below(100) < cases
     }
 
-    /// One of these; None if there is none.
+    /// Returns a random item, or `None` if the slice is empty.
     pub fn pick<T: Copy>(&mut self, items: &[T]) -> Option<T> {
         if items.is_empty() { None } else { items.get(self.below(items.len())).copied() }
     }
 
-    /// A time between two others.
+    /// Returns a random duration between `least` and `most`.
     pub fn time(&mut self, least: Duration, most: Duration) -> Duration {
-        let span = usize::try_from((most - least).as_micros()).expect("a short time");
+        let span = usize::try_from((most - least).as_micros()).expect("the span fits in usize");
         least + Duration::from_micros(self.below(span.max(1)) as u64)
     }
 }

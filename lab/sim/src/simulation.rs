@@ -1,4 +1,5 @@
-//! Many agents on one cluster, in rounds: each agent that has something to do ticks, then the cluster carries out commands.
+//! A simulation of many agents in one cluster. In each round, every agent with pending work ticks, then the cluster executes
+//! their commands.
 
 use std::time::Duration;
 
@@ -9,22 +10,22 @@ use crate::agent::TestAgent;
 use crate::cluster::MemoryCluster;
 use crate::random::Random;
 
-/// After so many rounds at one time the agents do not come to rest.
+/// Maximum number of rounds without advancing the clock. If agents are still busy after that, the test fails.
 const RESTLESS: usize = 1000;
-/// One agent in so many misses a round, so that it takes in more at once.
+/// An agent skips a round with a probability of 1 in this number, so that it handles more events in one tick.
 const MISSES: u64 = 8;
 
 /// Agents that share a cluster.
 pub struct Simulation {
-    /// The cluster.
+    /// The in-memory cluster state that all agents share.
     pub cluster: MemoryCluster,
-    /// The agents by their number, from 1 on.
+    /// The agents, in the order of their node numbers, which start at 1.
     pub agents: Vec<TestAgent>,
     random: Random,
 }
 
 impl Simulation {
-    /// Starts so many agents. The seed decides in which order agents tick, and who misses a round.
+    /// Starts `count` agents. The seed determines the order in which agents tick, and which of them skip a round.
     pub fn start(count: u16, seed: u64) -> Simulation {
         allow_many_files();
         let cluster = MemoryCluster::default();
@@ -32,7 +33,7 @@ impl Simulation {
         Simulation { cluster, agents, random: Random::new(seed) }
     }
 
-    /// Runs until nobody has anything left to do at this time.
+    /// Runs rounds, without advancing the clock, until all agents are idle.
     #[track_caller]
     pub fn settle(&mut self) {
         for _ in 0..RESTLESS {
@@ -41,10 +42,10 @@ impl Simulation {
                 return;
             }
         }
-        panic!("the agents do not come to rest");
+        panic!("the agents never become idle");
     }
 
-    /// Has every agent tick that has something to do; returns whether there was one.
+    /// Runs one round over the agents with pending work. Returns true if there were any.
     fn run_round(&mut self) -> bool {
         let mut due: Vec<&mut TestAgent> =
             self.agents.iter_mut().filter(|agent| agent.is_running() && agent.is_due()).collect();
@@ -60,7 +61,7 @@ impl Simulation {
         is_busy
     }
 
-    /// Lets so many seconds pass.
+    /// Advances the clock one second at a time, and runs the agents until they are idle after each step.
     #[track_caller]
     pub fn wait(&mut self, seconds: u64) {
         for _ in 0..seconds {
@@ -69,14 +70,14 @@ impl Simulation {
         }
     }
 
-    /// The ids of the agents that run.
+    /// Returns the node IDs of the running agents.
     pub fn running(&self) -> Vec<NodeId> {
         self.agents.iter().filter(|agent| agent.is_running()).map(TestAgent::id).collect()
     }
 }
 
-/// Each agent has some files open, and a process may have 1024 unless it asks for more (getrlimit(2)).
+/// Raises the open file limit. Each agent keeps some files open, and the default soft limit is 1024 (getrlimit(2)).
 fn allow_many_files() {
-    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).expect("there is a limit");
-    setrlimit(Resource::RLIMIT_NOFILE, most, most).expect("a process may use what it is allowed");
+    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).expect("the file limit is readable");
+    setrlimit(Resource::RLIMIT_NOFILE, most, most).expect("the soft limit can rise to the hard limit");
 }

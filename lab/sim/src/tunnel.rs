@@ -1,4 +1,4 @@
-//! The threads of the sleeve as data: they keep their orders, and carry nothing.
+//! A fake backend for the sleeve (the userspace tunnel). It records the agent's requests and forwards no packets.
 
 use std::mem;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -8,7 +8,7 @@ use tartan_model::NodeId;
 use tartand::reply::Reply;
 use tartand::tunnel::{PasswordTrial, TunnelBackend, TunnelCounters};
 
-/// Takes the orders of an agent.
+/// A tunnel backend that records the agent's requests.
 #[derive(Debug, Default)]
 pub struct FakeTunnel(Mutex<Orders>);
 
@@ -20,17 +20,17 @@ struct Orders {
 }
 
 impl FakeTunnel {
-    /// What the sleeve has to do now.
+    /// Returns the sleeve configuration that the agent set last.
     pub fn setup(&self) -> Option<SleeveSetup> {
         self.orders().setup.clone()
     }
 
-    /// The peers whose keys the kernel got since this was last asked, with the revision of each.
+    /// Returns the peers whose keys were installed in the kernel since the last call, each with its key revision.
     pub fn take_confirmed(&self) -> Vec<(NodeId, u64)> {
         mem::take(&mut self.orders().confirmed)
     }
 
-    /// The peers that new keys were asked for since this was last asked.
+    /// Returns the peers for which the agent requested new keys since the last call.
     pub fn take_renewed(&self) -> Vec<NodeId> {
         mem::take(&mut self.orders().renewed)
     }
@@ -57,6 +57,6 @@ impl TunnelBackend for FakeTunnel {
         TunnelCounters::default()
     }
 
-    /// Drops the question: there are no passwords.
+    /// Drops the request without a reply, because the fake has no passwords.
     fn test_passwords(&self, _: Reply<PasswordTrial>) {}
 }

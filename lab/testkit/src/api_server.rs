@@ -1,7 +1,8 @@
-//! An API server made of data, on loopback. It answers as Kubernetes 1.36 does, or as 1.20 where that differs, and fails on
-//! request.
+//! A fake in-memory Kubernetes API server on loopback. It behaves like Kubernetes 1.36, or optionally like 1.20, and can inject
+//! faults.
 //!
-//! Left out: schemas, defaults and rights. An apply takes the place of all that it names at the top of an object.
+//! Schemas, defaulting and authorization are not implemented. A server-side apply replaces each top-level field that it
+//! contains.
 
 mod http;
 mod objects;
@@ -19,14 +20,14 @@ use tempfile::TempDir;
 pub use objects::Key;
 use objects::{Change, Objects};
 
-/// The server; it ends with this.
+/// The fake API server. It stops answering when dropped.
 pub struct Server {
     address: SocketAddr,
     shared: Arc<Shared>,
     folder: TempDir,
 }
 
-/// What its connections share.
+/// The state that all connection threads share.
 struct Shared {
     state: Mutex<State>,
     changed: Condvar,
@@ -37,42 +38,42 @@ struct State {
     objects: Objects,
     /// Every change since the last compaction.
     changes: Vec<Change>,
-    /// Changes up to this revision are forgotten.
+    /// The last compacted revision. Changes up to it have been discarded.
     compacted: u64,
-    /// Counts how often all watches were ended.
+    /// A counter that is incremented to end all open watches.
     ended: u64,
     faults: Faults,
-    /// Method and path of each request. The method of watches is `WATCH` here.
+    /// Method and path of each request. Watches are logged with the method `WATCH`.
     requests: Vec<String>,
 }
 
-/// What is wrong with the server.
+/// The faults that the server currently simulates.
 #[derive(Default)]
 struct Faults {
-    /// It closes every connection.
+    /// True if the server is down: it closes every connection.
     is_away: bool,
-    /// It does not list within watches, as before 1.32.
+    /// True if the server rejects streaming lists (`sendInitialEvents`), like Kubernetes before 1.32.
     lists_apart: bool,
-    /// It ends lists within watches with an error event, as with an old etcd.
+    /// True if streaming lists end with an error event, as they do with an old etcd.
     fails_streams: bool,
-    /// It answers requests for this API with 503, as when an extension API server is down.
+    /// An API path whose requests get status 503, as when an extension API server is down.
     unavailable: Option<String>,
-    /// It answers so many requests with an error: the code, and for how many seconds it wants to be left alone.
+    /// Errors for the next requests, in reverse order: the HTTP status and the `Retry-After` time in seconds.
     refusals: Vec<(u16, u64)>,
-    /// Lists are of this state.
+    /// If set, lists return this stale snapshot.
     old: Option<Objects>,
-    /// Lists are empty, and as new as can be.
+    /// True if lists are empty, although they carry the latest revision.
     lists_nothing: bool,
-    /// Lists within a watch end after so many objects, without a word.
+    /// If set, the connection of a streaming list is closed without an error after this many objects.
     cut_after: Option<usize>,
-    /// The second page of a list cannot be had, so many times.
+    /// Number of upcoming requests for a further page of a list that fail with 410 Expired.
     expired_pages: usize,
-    /// It refuses requests without this token.
+    /// If set, requests without this bearer token are rejected.
     token: Option<String>,
 }
 
 impl Server {
-    /// Starts a server with the kinds that every cluster has.
+    /// Starts a server with the built-in resource kinds.
     pub fn start() -> Server {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
@@ -106,17 +107,18 @@ impl Server {
         self.shared.changed.notify_all();
     }
 
-    /// A kubeconfig for it.
+    /// Writes a kubeconfig for this server, and returns its path.
     pub fn kubeconfig(&self) -> PathBuf {
         self.write_config(&json!({"token": "test"}))
     }
 
-    /// A kubeconfig for it with the token in a file, which has to be [renewed](Server::renew_token) first.
+    /// Writes a kubeconfig that reads its token from a file, and returns its path. Call [`Server::renew_token`] first to create
+    /// the token file.
     pub fn kubeconfig_with_file(&self) -> PathBuf {
         self.write_config(&json!({"tokenFile": self.token_file()}))
     }
 
-    /// Writes another token into the file, and refuses all others from now on.
+    /// Writes a new token to the token file, and rejects all other tokens from now on.
     pub fn renew_token(&self, token: &str) {
         fs::write(self.token_file(), token).unwrap();
         self.change(|state| state.faults.token = Some(token.into()));
@@ -140,12 +142,12 @@ impl Server {
         path
     }
 
-    /// Has it serve another kind.
+    /// Adds a resource kind to the server.
     pub fn define(&self, api: &str, plural: &str) {
         self.change(|state| state.objects.define(api, plural, true));
     }
 
-    /// Begins to delete a kind: its objects go first, then the kind itself does.
+    /// Deletes a resource kind: first its objects, and after a short delay the kind itself.
     pub fn undefine(&self, api: &str, plural: &str) {
         self.change(|state| {
             state.objects.define(api, plural, false);
@@ -172,32 +174,32 @@ impl Server {
         self.change(|state| drop(state.delete(&key)));
     }
 
-    /// The requests since this was last asked, as method and path.
+    /// Returns the method and path of each request since the last call.
     pub fn take_requests(&self) -> Vec<String> {
         std::mem::take(&mut self.state().requests)
     }
 
-    /// Closes all connections, and every new one, until it is back.
+    /// Simulates an outage: closes all connections, including new ones, until `come_back` is called.
     pub fn go_away(&self) {
         self.change(|state| state.faults.is_away = true);
     }
 
-    /// Is back.
+    /// Ends the simulated outage.
     pub fn come_back(&self) {
         self.change(|state| state.faults.is_away = false);
     }
 
-    /// Lists apart from watches, as older servers do.
+    /// Rejects streaming lists, so clients must list and watch separately, as with older servers.
     pub fn list_apart(&self) {
         self.change(|state| state.faults.lists_apart = true);
     }
 
-    /// Ends every list within a watch with an error event.
+    /// Makes every streaming list end with an error event.
     pub fn fail_streams(&self) {
         self.change(|state| state.faults.fails_streams = true);
     }
 
-    /// Lets an extension API server serve Calico's API, and has that server be down or up.
+    /// Registers an extension API server for Calico's API, and marks that server as up or down.
     pub fn set_calico_server(&self, is_up: bool) {
         const SERVICES: &str = "/apis/apiregistration.k8s.io/v1";
         self.change(|state| {
@@ -211,7 +213,7 @@ impl Server {
         self.put(&format!("{SERVICES}/apiservices/v3.projectcalico.org"), service);
     }
 
-    /// Answers the next requests with these errors: each a code, and for how many seconds the server wants to be left alone.
+    /// Answers the next requests with these errors. Each is an HTTP status and a `Retry-After` time in seconds.
     pub fn refuse(&self, refusals: &[(u16, u64)]) {
         self.change(|state| state.faults.refusals = refusals.iter().rev().copied().collect());
     }
@@ -221,7 +223,7 @@ impl Server {
         self.change(|state| state.ended += 1);
     }
 
-    /// Forgets all states but the last, and ends all watches: none can go on from where it was.
+    /// Discards the change history and ends all watches. A watch cannot resume from an earlier revision.
     pub fn compact(&self) {
         self.change(|state| {
             state.changes.clear();
@@ -230,17 +232,17 @@ impl Server {
         });
     }
 
-    /// From now on lists are of the state that there is now, until they are right again.
+    /// Makes lists return a snapshot of the current state, until `mend_lists` is called.
     pub fn keep_old_lists(&self) {
         self.change(|state| state.faults.old = Some(state.objects.clone()));
     }
 
-    /// From now on lists are empty, until they are right again.
+    /// Makes lists empty, until `mend_lists` is called.
     pub fn list_nothing(&self) {
         self.change(|state| state.faults.lists_nothing = true);
     }
 
-    /// Lists are right again.
+    /// Clears the faults that make lists stale, empty or truncated.
     pub fn mend_lists(&self) {
         self.change(|state| {
             state.faults.old = None;
@@ -249,12 +251,12 @@ impl Server {
         });
     }
 
-    /// Lists within watches end after so many objects, until they are right again.
+    /// Truncates streaming lists after this many objects, until `mend_lists` is called.
     pub fn cut_lists_after(&self, objects: usize) {
         self.change(|state| state.faults.cut_after = Some(objects));
     }
 
-    /// The second page of a list cannot be had, so many times.
+    /// Makes the next `times` requests for a further page of a list fail with 410 Expired.
     pub fn expire_pages(&self, times: usize) {
         self.change(|state| state.faults.expired_pages = times);
     }
@@ -262,7 +264,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // Whoever still watches ends, too.
+        // This also ends all open watches.
         self.change(|state| state.faults.is_away = true);
     }
 }

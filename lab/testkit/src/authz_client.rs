@@ -1,4 +1,4 @@
-//! A proxy that asks as Envoy does: gRPC by HTTP/2 over a unix socket.
+//! A test client that sends authorization requests as Envoy does: gRPC over HTTP/2 on a Unix socket.
 
 use std::path::Path;
 
@@ -32,7 +32,7 @@ impl Proxy {
         Proxy { runtime, sender }
     }
 
-    /// Calls a method; returns the status and the message that came before it.
+    /// Calls a gRPC method. Returns the gRPC status and the response body.
     pub fn call(&mut self, method: &str, body: Vec<u8>) -> hyper::Result<(String, Vec<u8>)> {
         let Proxy { runtime, sender } = self;
         let request = request(method, body);
@@ -46,7 +46,7 @@ impl Proxy {
         })
     }
 
-    /// Asks about a request with these attributes.
+    /// Sends a `Check` call for a request with these encoded attributes.
     pub fn check(&mut self, attributes: &[u8]) -> (String, Vec<u8>) {
         self.call(CHECK, framed(&field(1, attributes))).unwrap()
     }
@@ -61,7 +61,7 @@ pub fn framed(message: &[u8]) -> Vec<u8> {
     [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat()
 }
 
-/// A field that holds a text or a message (protobuf.dev, "Encoding").
+/// Encodes a protobuf field that holds a string or a message (protobuf.dev, "Encoding").
 pub fn field(number: u8, value: &[u8]) -> Vec<u8> {
     let mut bytes = vec![number << 3 | 2];
     let mut length = value.len();
@@ -73,7 +73,7 @@ pub fn field(number: u8, value: &[u8]) -> Vec<u8> {
     [bytes.as_slice(), value].concat()
 }
 
-/// An end of a connection, at a port below 128.
+/// Encodes one end of a connection. The port must be below 128, so that it fits in a one-byte varint.
 pub fn peer(address: &str, port: u8, principal: &str) -> Vec<u8> {
     let socket = [field(2, address.as_bytes()), vec![3 << 3, port]].concat();
     [field(1, &field(1, &socket)), field(4, principal.as_bytes())].concat()

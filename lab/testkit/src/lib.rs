@@ -1,4 +1,4 @@
-//! What the tests of several crates share.
+//! Test helpers that several crates share.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

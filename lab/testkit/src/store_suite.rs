@@ -13,16 +13,16 @@ use tartan_store::{Durability, Expect, Revision, Store, Watch};
 /// How long a test waits for a store to reach a state.
 pub const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A store that is empty at first.
+/// An initially empty store that a test can open several times.
 pub trait Shared: Sync {
-    /// One more instance of it, as another agent would open it.
+    /// Opens another instance of the store, as another agent would.
     fn instance(&self) -> Box<dyn Store>;
 
-    /// A short term for a lease, which does not end between two calls.
+    /// Returns a short lease duration that is still long enough not to expire between two calls.
     fn brief(&self) -> Duration;
 }
 
-/// A test of each of the suite's cases, on a [`Shared`] store of its own.
+/// Defines a `#[test]` function for each case of the suite. Each test gets a separate [`Shared`] store.
 #[macro_export]
 macro_rules! every_driver {
     ($store:expr) => {
@@ -67,7 +67,7 @@ impl Drop for Ended<'_> {
     }
 }
 
-/// Writes whatever is there.
+/// Writes a value unconditionally.
 pub fn put(store: &dyn Store, key: &str, value: &str) -> Revision {
     store.put(key, value.as_bytes(), Expect::Any, Durability::Crash).unwrap()
 }

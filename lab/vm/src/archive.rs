@@ -22,7 +22,7 @@ impl Entry {
     }
 }
 
-/// Writes an archive in the format `newc`.
+/// Returns the entries as a cpio archive in the `newc` format.
 pub(crate) fn write(entries: &[Entry]) -> Vec<u8> {
     let end = Entry::file("TRAILER!!!", Vec::new());
     let mut archive = Vec::new();

@@ -1,4 +1,4 @@
-//! What guests are made of, by version: qemu, root file systems and kernels.
+//! The versioned cache of everything that guests need: QEMU, root file systems and kernels.
 
 use std::ffi::OsStr;
 use std::fmt;
@@ -12,16 +12,16 @@ use nix::fcntl::{Flock, FlockArg};
 
 use crate::package::{Suite, quiet};
 
-/// The programs that make and run guests, all of one release, with libraries of their own.
+/// Debian packages of the tools that build and run guests. They all come from one release, and use that release's libraries.
 const TOOLS: &str = "qemu-system-x86,virtiofsd,lz4,zstd,xz-utils,e2fsprogs,busybox-static,kmod";
-/// What a guest's root file system has beside what every Debian has.
+/// Packages that a guest's root file system has in addition to Debian's base system.
 const PROGRAMS: &str = "systemd-sysv,dbus,udev,kmod,iproute2,procps,nftables,iputils-ping,libelf1";
-/// What a kernel may have as modules, but needs before it sees its disks.
+/// Kernel modules that the initramfs must load before it can access the disks, unless they are built in.
 const EARLY: [&str; 4] = ["virtio_pci", "virtio_blk", "virtio_console", "virtiofs"];
-/// What every machine with container runtimes has.
+/// Packages for machines with container runtimes, in every release.
 const RUNTIMES: &str =
     "containernetworking-plugins,busybox-static,iproute2,nftables,iptables,iputils-ping,procps,docker.io";
-/// The release that the tools are of.
+/// The release that the tools come from.
 const NEWEST: Release = Release::Trixie;
 
 /// A release of Debian.
@@ -42,7 +42,7 @@ impl Release {
     /// The releases that have a kernel.
     pub const ALL: [Release; 2] = [Release::Bookworm, Release::Trixie];
 
-    /// The other container runtimes, and what differs between releases.
+    /// Returns the release-specific packages to install in addition to `RUNTIMES`.
     const fn runtimes(self) -> &'static str {
         match self {
             Release::Bookworm => "podman,crun,libelf1",
@@ -76,15 +76,15 @@ impl fmt::Display for Release {
 pub struct Cache(PathBuf);
 
 impl Cache {
-    /// The cache of this user, whether it has anything or not.
+    /// Returns the current user's cache, which need not exist yet.
     ///
     /// # Errors
-    /// When the user has no home.
+    /// Fails if neither `XDG_CACHE_HOME` nor `HOME` is set.
     pub fn of_user() -> Result<Cache> {
         folder_of_user("tartan-vm").map(Cache)
     }
 
-    /// Whether machines of a release can be started without building anything.
+    /// True if machines of this release can start without building anything.
     pub fn has(&self, release: Release) -> bool {
         let parts = [self.tools(), self.root(release), self.kernel(release), self.tree(release)];
         match release {
@@ -93,10 +93,10 @@ impl Cache {
         }
     }
 
-    /// Builds what a release lacks. Needs root, the first time.
+    /// Builds the missing cache entries of a release. Building needs root.
     ///
     /// # Errors
-    /// When a package cannot be had.
+    /// Fails if a package cannot be downloaded or installed.
     pub fn fill(&self, release: Release) -> Result<()> {
         fs::create_dir_all(&self.0).with_context(|| format!("cannot create {}", self.0.display()))?;
         build_once(&self.tree(release), &format!("Debian {release} with container runtimes"), |folder| {
@@ -120,22 +120,23 @@ impl Cache {
         self.0.join(format!("tree-{release}-{version}"))
     }
 
-    /// Copies a release's root file system, for a guest that keeps it.
+    /// Copies a release's root file system image, for a guest with a persistent disk.
     ///
     /// # Errors
-    /// When there is no room.
+    /// Fails if the disk is full.
     pub fn copy_root(&self, release: Release, to: &Path) -> Result<()> {
         self.copy(&self.root(release), to)
     }
 
-    /// The same with Docker and podman, as services of systemd. The first time it is built, as root, in some minutes.
+    /// Copies a root file system image that has Docker and podman as systemd services. The first call builds the image, which
+    /// needs root and takes a few minutes.
     ///
     /// # Errors
-    /// When a package cannot be had, or there is no room.
+    /// Fails if a package cannot be downloaded or installed, or if the disk is full.
     pub fn copy_root_with_runtimes(&self, release: Release, to: &Path) -> Result<()> {
         let image = self.0.join(format!("runtimes-{release}-1.ext4"));
         build_once(&image, &format!("the files of Debian {release} with Docker and podman"), |image| {
-            // A kernel of Debian's has AppArmor, for which they load profiles.
+            // Debian's kernels enable AppArmor, and the runtimes then load AppArmor profiles.
             let packages = format!("{PROGRAMS},{RUNTIMES},{},apparmor", release.runtimes());
             self.build_root(release, &packages, image)
         })?;
@@ -146,7 +147,7 @@ impl Cache {
         quiet("cp", &[OsStr::new("--sparse=always"), from.as_os_str(), to.as_os_str()], &self.0).map(drop)
     }
 
-    /// The words that run a program of the tools with their own libraries.
+    /// Returns the command line that runs one of the cached tools with the cached dynamic loader and libraries.
     pub(crate) fn tool(&self, program: &str) -> Vec<String> {
         let tree = self.tools().display().to_string();
         let name = program.rsplit('/').next().unwrap_or(program);
@@ -161,7 +162,7 @@ impl Cache {
         words.into()
     }
 
-    /// The command of such a program.
+    /// Returns a [`Command`] that runs one of the cached tools.
     fn command(&self, program: &str) -> Command {
         let mut words = self.tool(program).into_iter();
         let mut command = Command::new(words.next().unwrap_or_default());
@@ -177,19 +178,19 @@ impl Cache {
         self.0.join(format!("root-{release}-2.ext4"))
     }
 
-    /// A folder with `vmlinux`, `modules.ext4` and the modules that come first.
+    /// Returns the folder with `vmlinux`, `modules.ext4` and the modules that the initramfs loads.
     pub(crate) fn kernel(&self, release: Release) -> PathBuf {
         self.0.join(format!("kernel-{release}-1"))
     }
 
-    /// A tree of packages with all that they depend on.
+    /// Installs packages and all their dependencies into `folder`, with mmdebstrap.
     fn bootstrap(&self, release: Release, variant: &str, packages: &str, folder: &Path) -> Result<()> {
         let place = tempfile::tempdir_in(&self.0)?;
         Suite::read(NEWEST.suite(), &self.0)?.unpack(&["mmdebstrap"], place.path())?;
         let program = place.path().join("usr/bin/mmdebstrap");
         let sources = Suite::read(release.suite(), &self.0)?.sources()?;
         let (variant, include) = (format!("--variant={variant}"), format!("--include={packages}"));
-        // It mounts /dev and /proc in the tree: in namespaces of its own nothing of that is left if it is killed.
+        // mmdebstrap mounts /dev and /proc in the tree. Separate namespaces ensure that no mounts remain if it is killed.
         let words = ["--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "perl"];
         let options = [
             "--mode=root",
@@ -209,7 +210,7 @@ impl Cache {
         quiet("unshare", &arguments, &self.0).map(drop)
     }
 
-    /// A root file system with these packages.
+    /// Builds a root file system image with these packages.
     fn build_root(&self, release: Release, packages: &str, image: &Path) -> Result<()> {
         let tree = image.with_extension("tree");
         self.bootstrap(release, "minbase", packages, &tree)?;
@@ -218,10 +219,10 @@ impl Cache {
         self.disk(&tree, image, 2048)
     }
 
-    /// An image with what is in a folder, and some room.
+    /// Builds an ext4 image from a folder, with `spare` MiB of extra space, and then removes the folder.
     fn disk(&self, folder: &Path, image: &Path, spare: u64) -> Result<()> {
         let size = quiet("du", &[OsStr::new("-sm"), folder.as_os_str()], &self.0)?;
-        let size: u64 = size.split_whitespace().next().context("du says nothing")?.parse()?;
+        let size: u64 = size.split_whitespace().next().context("du printed nothing")?.parse()?;
         let size = format!("{}M", size * 5 / 4 + spare);
         let mut command = self.command("sbin/mke2fs");
         command.args(["-q", "-t", "ext4", "-E", "root_owner=0:0", "-d"]);
@@ -266,7 +267,8 @@ impl Cache {
         Ok(fs::remove_dir_all(tree)?)
     }
 
-    /// The kernel behind its loader, whose header tells where it lies (Documentation/arch/x86/boot.rst): it starts sooner.
+    /// Extracts the uncompressed kernel, which boots faster, from a bzImage. The header gives the payload's position
+    /// (Documentation/arch/x86/boot.rst).
     fn unpacked(&self, image: &[u8]) -> Result<Vec<u8>> {
         let number = |at: usize| {
             image.get(at..at + 4).and_then(|bytes| Some(u32::from_le_bytes(bytes.try_into().ok()?)))
@@ -274,7 +276,7 @@ impl Cache {
         let (offset, length) = number(0x248).zip(number(0x24c)).context("the kernel has no header")?;
         let setup = image.get(0x1f1).copied().filter(|sectors| *sectors > 0).unwrap_or(4);
         let start = (usize::from(setup) + 1) * 512 + offset as usize;
-        let packed = image.get(start..start + length as usize - 4).context("the kernel is cut")?;
+        let packed = image.get(start..start + length as usize - 4).context("the kernel image is truncated")?;
         let program = if packed.starts_with(&[0x28, 0xb5, 0x2f, 0xfd]) { "bin/zstd" } else { "bin/lz4" };
         let file = tempfile::NamedTempFile::new_in(&self.0)?;
         fs::write(&file, packed)?;
@@ -286,27 +288,27 @@ impl Cache {
     }
 }
 
-/// The folder of a cache below `~/.cache`, or where `XDG_CACHE_HOME` says.
+/// Returns the folder of the named cache, under `XDG_CACHE_HOME` or `~/.cache`.
 ///
 /// # Errors
-/// When the user has no home.
+/// Fails if neither `XDG_CACHE_HOME` nor `HOME` is set.
 pub fn folder_of_user(cache: &str) -> Result<PathBuf> {
     let folder = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let home = || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache"));
-    let folder = folder.or_else(home).context("HOME is not set, so there is no place for a cache")?;
+    let folder = folder.or_else(home).context("cannot locate the cache: HOME is not set")?;
     Ok(folder.join(cache))
 }
 
-/// Builds a file or folder of a cache unless it is there, or waits for whoever is building it. What is built bears its name
-/// only when it is complete.
+/// Builds a cached file or folder unless it exists, or waits for the process that is building it. The result is renamed to
+/// `path` only when it is complete.
 ///
 /// # Errors
-/// When the build fails, or the cache cannot be written.
+/// Fails if the build fails or the cache cannot be written.
 pub fn build_once(path: &Path, what: &str, build: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
     if path.exists() {
         return Ok(());
     }
-    // Names contain versions, whose last part is no extension.
+    // Append the suffix: `with_extension` would replace the last part of a version number in the name.
     let mut lock = path.as_os_str().to_owned();
     lock.push(".lock");
     let _lock = Flock::lock(File::create(lock)?, FlockArg::LockExclusive).map_err(|(_, error)| error)?;
@@ -315,14 +317,14 @@ pub fn build_once(path: &Path, what: &str, build: impl FnOnce(&Path) -> Result<(
     }
     eprintln!("building {what}, once");
     let place = tempfile::tempdir_in(path.parent().context("a cache is a folder")?)?;
-    // Programs of other users read it.
+    // Processes of other users must be able to read the cache.
     fs::set_permissions(place.path(), fs::Permissions::from_mode(0o755))?;
     let made = place.path().join("it");
     build(&made).with_context(|| format!("cannot build {what}"))?;
     Ok(fs::rename(made, path)?)
 }
 
-/// Makes a tree of packages a machine that has been started before, without what no test needs.
+/// Configures a new root file system so that systemd skips its first-boot setup, and masks units that no test needs.
 fn prepare(tree: &Path) -> Result<()> {
     const UNUSED: [&str; 5] = [
         "serial-getty@ttyS0.service",
@@ -335,7 +337,7 @@ fn prepare(tree: &Path) -> Result<()> {
         ("etc/hosts", "127.0.0.1 localhost\n127.0.1.1 debian\n::1 localhost\n"),
         ("etc/hostname", "debian\n"),
         ("etc/machine-id", "5a1e0c6d9b7f4e2c8d3b6a9f0e1c2d3b\n"),
-        // Else systemd puts users and caches of the packages in order.
+        // Without these files, systemd runs its post-update jobs at boot, which create users and rebuild caches.
         ("etc/.updated", ""),
         ("var/.updated", ""),
     ] {
@@ -347,7 +349,7 @@ fn prepare(tree: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The first entry of a folder whose name begins so.
+/// Returns the first entry of a folder whose name starts with `begins`.
 fn entry_named(folder: &Path, begins: &str) -> Result<PathBuf> {
     let entries = fs::read_dir(folder).with_context(|| format!("cannot read {}", folder.display()))?;
     let mut entries = entries.filter_map(Result::ok).map(|entry| entry.path());
@@ -356,7 +358,7 @@ fn entry_named(folder: &Path, begins: &str) -> Result<PathBuf> {
     entries.find(is_it).with_context(|| format!("there is no {begins}… in {}", folder.display()))
 }
 
-/// The modules that come first, each behind those that it needs, by `modules.dep`.
+/// Returns the modules of `EARLY` in load order, each after its dependencies. `dependencies` is the content of `modules.dep`.
 fn early(dependencies: &str) -> Vec<&str> {
     let mut order: Vec<&str> = Vec::new();
     for name in EARLY {
@@ -364,7 +366,7 @@ fn early(dependencies: &str) -> Vec<&str> {
         let line = dependencies
             .lines()
             .find_map(|line| line.split_once(':').filter(|(module, _)| module.ends_with(&file)));
-        // What is missing is built in.
+        // A module that is not listed is built into the kernel.
         let Some((module, needs)) = line else { continue };
         for module in needs.split_whitespace().rev().chain([module]) {
             if !order.contains(&module) {

@@ -1,4 +1,4 @@
-//! Tests on the kernel of each release.
+//! Runs a test on the kernel of each Debian release.
 
 use std::path::PathBuf;
 use std::thread;
@@ -8,12 +8,12 @@ use anyhow::{Context, Result, anyhow, ensure};
 
 use crate::{Cache, Guest, Release};
 
-/// Runs an ignored test of the calling test program in a virtual machine of each release, all at once. `folders` are there
-/// inside, and `modules` are loaded. The machines have a clock of their own. If the cache lacks a release, the test counts as
+/// Runs an ignored test of the current test program in one virtual machine per release, in parallel. `folders` are shared with
+/// the guests, and `modules` are loaded. The guests use a virtual clock. If a release is not cached, the test is reported as
 /// skipped.
 ///
 /// # Errors
-/// When a machine cannot be started, or the test fails in one.
+/// Fails if a machine cannot start, or if the test fails in one of them.
 pub fn test_on_each_release(
     test: &str,
     folders: &[PathBuf],

@@ -1,4 +1,4 @@
-//! Gives a machine control groups of its own: one in each hierarchy of version 1.
+//! Separate cgroups for a test machine, one in each cgroup v1 hierarchy.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -8,20 +8,20 @@ use std::{fs, io, process};
 
 use anyhow::{Context, Result};
 
-/// What the names of the groups begin with; the id of this process follows.
+/// Prefix of the cgroup names. The ID of this process follows.
 const PREFIX: &str = "tartan-machine-";
-/// How long processes may take to end.
+/// Maximum time to wait for the processes in the cgroups to exit.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// A group in each hierarchy. They are removed with this value, with all below them.
+/// One cgroup in each hierarchy. Dropping this value removes the cgroups and their descendants.
 #[derive(Debug, Default)]
 pub(crate) struct Groups(Vec<PathBuf>);
 
 impl Groups {
-    /// Makes the groups; none where the kernel has groups of version 2 only.
+    /// Creates the cgroups. Creates none if the system has only cgroup v2.
     ///
     /// # Errors
-    /// When the kernel refuses; needs root.
+    /// Fails if a cgroup cannot be created. Needs root.
     pub(crate) fn make() -> Result<Groups> {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let name = format!("{PREFIX}{}-{}", process::id(), NUMBER.fetch_add(1, Ordering::Relaxed));
@@ -31,7 +31,7 @@ impl Groups {
             let group = hierarchy.join(&name);
             fs::create_dir(&group).with_context(|| format!("cannot create {}", group.display()))?;
             groups.0.push(group.clone());
-            // A group without processors and memory takes no process (cpuset(7)).
+            // Processes cannot join a cpuset that has no CPUs or memory nodes (cpuset(7)).
             for file in ["cpuset.cpus", "cpuset.mems"] {
                 if let Ok(all) = fs::read(hierarchy.join(file)) {
                     fs::write(group.join(file), all)?;
@@ -41,7 +41,7 @@ impl Groups {
         Ok(groups)
     }
 
-    /// The folders, with a space between them.
+    /// Returns the paths of the cgroups, separated by spaces.
     pub(crate) fn words(&self) -> String {
         self.0.iter().map(|group| group.display().to_string()).collect::<Vec<_>>().join(" ")
     }
@@ -58,7 +58,7 @@ impl Drop for Groups {
     }
 }
 
-/// Where the hierarchies are mounted (proc_mounts(5)).
+/// Returns the mount points of the cgroup v1 hierarchies (proc_mounts(5)).
 fn hierarchies() -> Result<Vec<PathBuf>> {
     let mounts = fs::read_to_string("/proc/self/mounts").context("cannot read /proc/self/mounts")?;
     let mut found = Vec::new();
@@ -70,7 +70,7 @@ fn hierarchies() -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Removes groups of processes that were killed.
+/// Removes the cgroups that killed test processes have left behind.
 fn remove_abandoned(hierarchy: &Path) {
     for entry in fs::read_dir(hierarchy).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
@@ -81,7 +81,7 @@ fn remove_abandoned(hierarchy: &Path) {
     }
 }
 
-/// Removes a group and those below it, none of which may have a process.
+/// Removes a cgroup and its descendants, which must contain no processes.
 fn remove(group: &Path) -> io::Result<()> {
     for entry in fs::read_dir(group)? {
         let entry = entry?;

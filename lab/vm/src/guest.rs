@@ -1,4 +1,4 @@
-//! One virtual machine: started for a command, and gone with it.
+//! A virtual machine that boots, runs one command and shuts down.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -17,23 +17,23 @@ const START: &str = include_str!("../guest/start.sh");
 const RUN: &str = include_str!("../guest/run.sh");
 const UNIT: &str = include_str!("../guest/run.service");
 
-/// What a virtual machine is to be.
+/// The configuration of a virtual machine.
 #[derive(Debug, Clone)]
 pub struct Guest {
-    /// The release that its files and its kernel are of.
+    /// The Debian release of the guest's root file system and kernel.
     pub release: Release,
-    /// Folders of this machine that are there inside, read-only and at the same path.
+    /// Host folders to mount in the guest, read-only and at the same path.
     pub folders: Vec<PathBuf>,
-    /// The root file system, which is kept ([`Cache::copy_root`]); systemd starts from it, then the command. Without one, the command
-    /// runs alone, and what it writes is gone with it.
+    /// A persistent root file system image ([`Cache::copy_root`]). With an image, systemd boots and then runs the command.
+    /// Without one, only the command runs, and its writes are discarded.
     pub disk: Option<PathBuf>,
-    /// Its network card, which is `eth0` inside.
+    /// The guest's network card, which it sees as `eth0`.
     pub card: Option<NetworkCard>,
-    /// Modules that nothing loads by itself.
+    /// Kernel modules to load explicitly, because nothing loads them automatically.
     pub modules: Vec<String>,
-    /// Its clock goes by what its processor has done, so that time limits inside hold on a busy machine.
+    /// True if the guest's clock follows its executed instructions, so that timeouts in the guest do not expire on a busy host.
     pub own_time: bool,
-    /// How long it may take.
+    /// Maximum run time of the virtual machine.
     pub limit: Duration,
 }
 
@@ -62,14 +62,14 @@ impl NetworkCard {
     }
 }
 
-/// A machine that ended without the command's exit code.
+/// The error when a virtual machine stops without reporting the command's exit code.
 #[derive(Debug, Error)]
-#[error("the virtual machine ended without an answer; the end of its log:\n{log}")]
+#[error("the virtual machine stopped without an exit code; the end of its log:\n{log}")]
 pub struct NoAnswer {
     log: String,
 }
 
-/// Processes that end with this one, however it ends.
+/// Child processes that are killed when this value is dropped.
 struct Children(Vec<Child>);
 
 impl Drop for Children {
@@ -82,11 +82,12 @@ impl Drop for Children {
 }
 
 impl Guest {
-    /// Runs a command as root, with this process's folder and the variables `TARTAN_…`; its output is passed on. Returns its exit
-    /// code.
+    /// Runs a command as root in the guest, with this process's working directory and `TARTAN_…` variables. Forwards the
+    /// command's output, and returns its exit code.
     ///
     /// # Errors
-    /// [`NoAnswer`], or when the machine cannot be started.
+    /// Returns [`NoAnswer`] if the guest reports no exit code. Also fails if the machine cannot start or exceeds its time
+    /// limit.
     pub fn run(&self, cache: &Cache, command: &[String]) -> Result<i32> {
         let place = tempfile::tempdir()?;
         let (initramfs, log, answer) =
@@ -94,7 +95,8 @@ impl Guest {
         fs::write(&initramfs, self.initramfs(cache, command)?)?;
         let mut children = Children(Vec::new());
         let limit = self.limit.as_secs().to_string();
-        // Both end with whoever started them: a time limit of a machine that is gone would keep its processes.
+        // Both `timeout` and QEMU are killed when their parent exits. Otherwise a leftover `timeout` would keep the machine's
+        // processes alive.
         let mut words: Vec<String> = ["--pdeathsig", "KILL", "--"].map(String::from).into();
         words.extend(["timeout", "--foreground", "--kill-after=3", &limit].map(String::from));
         words.extend(until_we_end());
@@ -134,7 +136,7 @@ impl Guest {
         let disk = |path: &dyn std::fmt::Display, how: &str| {
             ["-drive".into(), format!("file={path},format=raw,if=virtio,file.locking=off,{how}")]
         };
-        // The kernel's own tests of its ciphers would take a fifth of the boot.
+        // Skip the kernel's crypto self-tests, which would take a fifth of the boot time.
         let append =
             "console=ttyS0 quiet panic=-1 mitigations=off cryptomgr.notests initcall_blacklist=jent_mod_init";
         let time: &[&str] = if self.own_time {
@@ -208,12 +210,12 @@ impl Guest {
     }
 }
 
-/// Ends a program with the process that started it, also when that is killed (setpriv(1)).
+/// Returns a command prefix that kills the program when its parent exits or is killed (setpriv(1)).
 fn until_we_end() -> [String; 5] {
     ["setpriv", "--pdeathsig", "KILL", "--", "nice"].map(String::from)
 }
 
-/// Serves a folder to the machine by a socket.
+/// Starts virtiofsd, which shares a folder with the guest through a socket.
 fn share(cache: &Cache, folder: &Path, socket: &Path) -> Result<Child> {
     let [first, rest @ ..] = until_we_end();
     let mut command = Command::new(first);

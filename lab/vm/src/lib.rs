@@ -1,7 +1,7 @@
-//! Other machines on this one, for tests: virtual ones with Debian's kernels ([`Guest`], without KVM), and ones that share this
-//! machine's kernel ([`Machine`]).
+//! Test machines on the local host: virtual machines with Debian's kernels ([`Guest`], without KVM), and containers that share
+//! the host's kernel ([`Machine`]).
 //!
-//! Everything that they are made of comes from Debian's packages and is kept in a cache ([`Cache`]).
+//! Both are built from Debian packages, and the results are cached ([`Cache`]).
 
 mod archive;
 mod cache;

@@ -1,4 +1,5 @@
-//! A machine made of namespaces: Debian's files with processes, mounts and a network of their own, on this machine's kernel.
+//! A test machine built from namespaces: a Debian file system with separate processes, mounts and network, on the host's
+//! kernel.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -14,35 +15,35 @@ use crate::groups::Groups;
 use crate::package::quiet;
 
 const START: &str = include_str!("../machine/start.sh");
-/// Enters the control groups of the machine before it starts: they are the root of what it sees.
+/// A script that joins the machine's cgroups before the machine starts, so that they become the root of its cgroup namespace.
 const ENTER: &str = "for group in $CONTROL_GROUPS; do echo $$ >\"$group/cgroup.procs\"; done; exec \"$@\"";
 const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// A running machine. It ends with this value, and so does everything on it.
+/// A running machine. Dropping it kills all its processes.
 #[derive(Debug)]
 pub struct Machine {
-    /// `unshare`, whose end is that of the machine.
+    /// The `unshare` process. The machine stops when this process exits.
     unshare: Child,
-    /// The machine's first process.
+    /// The host PID of the machine's init process.
     first: u32,
     _place: TempDir,
     _groups: Groups,
 }
 
 impl Machine {
-    /// Starts a machine with the files of a release that the cache has. What it writes is gone with it.
+    /// Starts a machine from a cached release. Its writes are discarded when it stops.
     ///
     /// # Errors
-    /// When the kernel refuses; needs root.
+    /// Fails if the namespaces or mounts cannot be created. Needs root.
     pub fn start(cache: &Cache, release: Release, name: &str) -> Result<Machine> {
         Machine::begin(cache, release, name, Path::new(""), Groups::default())
     }
 
-    /// Starts a machine of a site: a folder is `/site` on all its machines, each has an id of its own, as real ones have, and what
-    /// Docker and podman need to run containers.
+    /// Starts a machine that belongs to a site, a group of machines that share the folder `site` as `/site`. The machine gets a
+    /// unique machine ID, and the cgroups that Docker and podman need.
     ///
     /// # Errors
-    /// As [`Machine::start`].
+    /// Fails in the same cases as [`Machine::start`].
     pub fn start_in_site(cache: &Cache, release: Release, name: &str, site: &Path) -> Result<Machine> {
         let machine = Machine::begin(cache, release, name, site, Groups::make()?)?;
         // machine-id(5): 32 hexadecimal digits.
@@ -53,7 +54,7 @@ impl Machine {
     fn begin(cache: &Cache, release: Release, name: &str, site: &Path, groups: Groups) -> Result<Machine> {
         let place = tempfile::tempdir()?;
         let mut command = Command::new("setpriv");
-        // It ends with this process, however that ends.
+        // The machine is killed when this process exits for any reason.
         command.args(["--pdeathsig", "KILL", "--", "sh", "-euc", ENTER, "sh"]);
         command.args(["unshare", "--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup"]);
         command.args(["--fork", "--kill-child", "--", "sh", "-c", START, "sh"]);
@@ -65,7 +66,7 @@ impl Machine {
         BufReader::new(unshare.stdout.take().context("no output")?).read_line(&mut line)?;
         if line != "ready\n" {
             unshare.kill()?;
-            bail!("a machine did not start ({}); its errors stand above", unshare.wait()?);
+            bail!("a machine did not start ({}); see its errors above", unshare.wait()?);
         }
         let id = unshare.id();
         let children = fs::read_to_string(format!("/proc/{id}/task/{id}/children"))?;
@@ -73,10 +74,10 @@ impl Machine {
         Ok(Machine { unshare, first, _place: place, _groups: groups })
     }
 
-    /// Lays a wire to another machine. Both ends are called `eth0`, are up, and have no address yet.
+    /// Connects two machines with a veth pair. Both ends are named `eth0`, are up, and have no address yet.
     ///
     /// # Errors
-    /// When one of them has a wire already.
+    /// Fails if one of the machines already has an `eth0`.
     pub fn connect(&self, other: &Machine) -> Result<()> {
         let ip = |machine: u32, words: &str| {
             let words = format!("--net=/proc/{machine}/ns/net ip link {words}");
@@ -87,10 +88,11 @@ impl Machine {
         ip(other.first, "set eth0 up").map(drop)
     }
 
-    /// Makes this machine a switch, and lays a wire to each of the others. The wires last as long as this machine.
+    /// Makes this machine a switch, and connects each of the others to it with a veth pair. The links exist as long as this
+    /// machine does.
     ///
     /// # Errors
-    /// Fails if one of the machines already has a wire.
+    /// Fails if one of the machines already has an `eth0`.
     pub fn switch<'a>(&self, others: impl IntoIterator<Item = &'a Machine>) -> Result<()> {
         let run = |script: &str| {
             let output = self.run(script)?;
@@ -100,7 +102,7 @@ impl Machine {
         run("ip link add br0 type bridge; ip link set br0 up")?;
         for (number, other) in (1..).zip(others) {
             self.connect(other)?;
-            // The next wire's end is called eth0, too.
+            // Rename the link, because the next veth end is also created as eth0.
             run(&format!(
                 "ip link set eth0 down; ip link set eth0 name p{number}; ip link set p{number} master br0 up"
             ))?;
@@ -108,15 +110,15 @@ impl Machine {
         Ok(())
     }
 
-    /// A path of the machine, as this one sees it.
+    /// Returns the host path of a file inside the machine.
     pub fn path(&self, path: &str) -> PathBuf {
         PathBuf::from(format!("/proc/{}/root{path}", self.first))
     }
 
-    /// Runs a shell script as root, which may leave processes behind.
+    /// Runs a shell script as root on the machine. The script may leave background processes running.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// Fails if `nsenter` cannot be started.
     pub fn run(&self, script: &str) -> Result<Output> {
         let mut command = Command::new("nsenter");
         command.args(["--target", &self.first.to_string(), "--all", "--root", "--wdns=/", "env", "-i", PATH]);

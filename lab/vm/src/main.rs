@@ -1,4 +1,4 @@
-//! `tartan-vm`: runs a command on a kernel of Debian's.
+//! `tartan-vm`: runs a command on a Debian kernel in a virtual machine.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -22,19 +22,19 @@ struct Cli {
     /// The release: 12 has Linux 6.1, 13 has Linux 6.12; sid only fills the cache for tests of Docker 28
     #[arg(long, value_enum, default_value = "13")]
     release: Release,
-    /// A folder that is there inside, read-only and at the same path
+    /// A folder to mount in the guest, read-only and at the same path
     #[arg(long = "folder", value_name = "DIR")]
     folders: Vec<PathBuf>,
-    /// A module that nothing loads by itself, such as br_netfilter
+    /// A kernel module to load explicitly, such as br_netfilter
     #[arg(long = "module", value_name = "NAME")]
     modules: Vec<String>,
-    /// Let the machine's clock go by its processor, so that time limits hold where this machine is busy
+    /// Derive the guest's clock from its executed instructions, so that timeouts do not expire on a busy host
     #[arg(long)]
     own_time: bool,
-    /// How many seconds it may take
+    /// Maximum run time in seconds
     #[arg(long, default_value_t = 600, value_name = "SECONDS")]
     limit: u64,
-    /// The command; without one, the cache is filled
+    /// The command to run; without one, only the cache is filled
     #[arg(last = true)]
     command: Vec<String>,
 }

@@ -1,4 +1,4 @@
-//! Debian's packages, by an apt of our own that leaves the machine's alone.
+//! Downloads Debian packages with a private apt configuration, without changing the host's apt state.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -9,13 +9,13 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, bail};
 
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
-/// The suite that packages come from before a release has them.
+/// The Debian suite with packages that are in no release yet.
 const UNRELEASED: &str = "sid";
 
-/// Runs a step of a build; its output is shown only if it fails.
+/// Runs a build step, and returns its stdout. The output is shown only if the step fails.
 ///
 /// # Errors
-/// When it cannot be started or does not end with 0.
+/// Fails if the program cannot start or exits with a non-zero status.
 pub fn quiet(program: impl AsRef<OsStr>, arguments: &[&OsStr], folder: &Path) -> Result<String> {
     let mut command = Command::new("nice");
     command.arg(&program).args(arguments).current_dir(folder).stdin(Stdio::null());
@@ -29,7 +29,7 @@ pub fn quiet(program: impl AsRef<OsStr>, arguments: &[&OsStr], folder: &Path) ->
     Ok(text)
 }
 
-/// The packages of one suite.
+/// The package lists of one Debian suite.
 #[derive(Debug)]
 pub struct Suite {
     name: &'static str,
@@ -37,10 +37,10 @@ pub struct Suite {
 }
 
 impl Suite {
-    /// Reads the package lists of a suite from the mirrors that this machine uses itself.
+    /// Downloads the package lists of a suite from the mirrors that the host uses.
     ///
     /// # Errors
-    /// When apt knows no mirror, or cannot reach it.
+    /// Fails if apt has no mirror configured, or cannot reach it.
     pub fn read(name: &'static str, folder: &Path) -> Result<Suite> {
         let suite = Suite { name, folder: folder.join(format!("apt-{name}")) };
         suite.update(&suite.sources()?)?;
@@ -55,7 +55,7 @@ impl Suite {
         self.apt("apt-get", &["update"], &self.folder).map(drop)
     }
 
-    /// The lines of a `sources.list`.
+    /// Returns the `sources.list` lines for this suite.
     pub(crate) fn sources(&self) -> Result<Vec<String>> {
         let format =
             ["indextargets", "--format", "$(RELEASE) $(REPO_URI)", "Created-By: Packages"].map(OsStr::new);
@@ -63,9 +63,9 @@ impl Suite {
         let known: BTreeSet<(&str, &str)> = known.lines().filter_map(|line| line.split_once(' ')).collect();
         let place =
             |is_it: fn(&str) -> bool| known.iter().find(|(release, _)| is_it(release)).map(|(_, at)| *at);
-        let main = place(|release| !release.contains('-')).context("apt knows no mirror of Debian here")?;
+        let main = place(|release| !release.contains('-')).context("apt has no Debian mirror configured")?;
         let main = |suffix: &str| format!("{main} {}{suffix} main", self.name);
-        // What is not released has no updates.
+        // The unreleased suite has no `-updates` or `-security` repository.
         let is_released = self.name != UNRELEASED;
         let security = place(|release| release.ends_with("-security")).filter(|_| is_released);
         let security = security.map(|at| format!("{at} {}-security main", self.name));
@@ -75,10 +75,10 @@ impl Suite {
         Ok(main.chain(security).map(|line| format!("deb [signed-by={KEYRING}{expiry}] {line}")).collect())
     }
 
-    /// Runs a program of apt's on these lists.
+    /// Runs an apt program, such as `apt-get`, with this suite's package lists.
     ///
     /// # Errors
-    /// When it does not end with 0.
+    /// Fails if the program exits with a non-zero status.
     pub fn apt(&self, program: &str, arguments: &[&str], folder: &Path) -> Result<String> {
         let home = self.folder.display();
         let options = [
@@ -96,10 +96,10 @@ impl Suite {
         quiet(program, &arguments, folder)
     }
 
-    /// Downloads packages, without those that they depend on, and unpacks them into one folder.
+    /// Downloads packages without their dependencies, and unpacks them into one folder.
     ///
     /// # Errors
-    /// When one cannot be had.
+    /// Fails if a package cannot be downloaded or unpacked.
     pub fn unpack(&self, packages: &[&str], into: &Path) -> Result<()> {
         fs::create_dir_all(into)?;
         let place = tempfile::tempdir_in(&self.folder)?;

@@ -15,25 +15,25 @@ use nix::sys::statvfs::statvfs;
 use super::hash_in;
 use crate::{machine, run};
 
-/// Cargo's descriptions of what it has compiled.
+/// The folder with cargo's fingerprints, which describe each compiled unit.
 const FINGERPRINTS: &str = ".fingerprint";
 /// The folders of `target/debug` whose entries have a hash in their names.
 const PARTS: [&str; 3] = [FINGERPRINTS, "build", "deps"];
-/// A file beside these folders: the key of the set, and how many files and bytes it has.
+/// Name of the cache's description file, which holds the cache key, the file count and the total size.
 const ABOUT: &str = "about";
-/// How many bytes the cache leaves free for builds and tests.
+/// Disk space in bytes that the cache must leave free for builds and tests.
 const RESERVE: u64 = 20_000_000_000;
 
 /// The cache of one user.
 pub(super) struct Cache {
     folder: PathBuf,
-    /// What the C compiler prints about itself. Some crates contain C code, and cargo does not notice another compiler.
+    /// The output of `cc --version`. Some crates contain C code, and cargo does not detect a change of the C compiler.
     compiler: String,
-    /// How many bytes have to stay free.
+    /// Disk space in bytes that must stay free.
     reserve: u64,
 }
 
-/// How much was restored or kept.
+/// The number and total size of the crates that were restored or saved.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Amount {
     crates: usize,
@@ -52,16 +52,16 @@ impl Cache {
     /// Returns the cache of this user, which need not exist.
     ///
     /// # Errors
-    /// When there is no C compiler, or the user has no home.
+    /// Fails if there is no C compiler or no home directory.
     pub(super) fn of_user() -> Result<Cache> {
         let compiler = run::captured(&mut run::command("cc", Path::new("/"), &["--version"]))?;
         Ok(Cache { folder: machine::cache("tartan-crates")?, compiler, reserve: RESERVE })
     }
 
-    /// Makes `target/debug` from the kept crates. Does nothing if it exists, or if nothing is kept.
+    /// Creates `target/debug` from the cached crates. Does nothing if that folder exists or the cache is empty.
     ///
     /// # Errors
-    /// When the kept crates are damaged, which removes them, or cannot be copied.
+    /// Fails if the cached crates cannot be copied or are damaged. Damaged crates are removed from the cache.
     pub(super) fn restore(&self, debug: &Path) -> Result<Option<Amount>> {
         if debug.exists() {
             return Ok(None);
@@ -83,10 +83,10 @@ impl Cache {
         }
     }
 
-    /// Replaces the kept crates by those of `target/debug` with one of the hashes. Does nothing if they are the same.
+    /// Replaces the cached crates with those in `target/debug` that have one of the hashes. Does nothing if they are the same.
     ///
     /// # Errors
-    /// When the disk has too little room, or a file cannot be read or written.
+    /// Fails if there is too little disk space, or if a file cannot be read or written.
     pub(super) fn keep(&self, debug: &Path, hashes: &BTreeSet<String>) -> Result<Option<Amount>> {
         let crates = CrateFiles::find(debug, |hash| hashes.contains(hash))?;
         let key = crates.key(&self.compiler)?;
@@ -97,7 +97,7 @@ impl Cache {
         }
         let disk = statvfs(&self.folder)?;
         let free = disk.blocks_available() * disk.fragment_size();
-        // Links need no room now, but when `target/` is removed.
+        // Hard links take no space now, but the files keep their space after `target/` is removed.
         ensure!(
             free.saturating_sub(crates.bytes) >= self.reserve,
             "the disk of {} would have less than {} MB free",
@@ -116,14 +116,14 @@ impl Cache {
         self.folder.join("kept")
     }
 
-    /// Waits until no other run uses the cache.
+    /// Locks the cache, waiting until no other run uses it.
     fn lock(&self) -> Result<Flock<File>> {
         fs::create_dir_all(&self.folder).with_context(|| format!("cannot make {}", self.folder.display()))?;
         let file = File::create(self.folder.join("lock"))?;
         Ok(Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, errno)| errno)?)
     }
 
-    /// Returns the kept crates if they are complete and fit this machine.
+    /// Returns the cached crates. Fails if files are missing or were built with another C compiler.
     fn checked<'a>(&self, kept: &'a Path) -> Result<CrateFiles<'a>> {
         let crates = CrateFiles::find(kept, |_| true)?;
         let about = fs::read_to_string(kept.join(ABOUT)).context("it has no description")?;
@@ -159,7 +159,8 @@ impl<'a> CrateFiles<'a> {
         Ok(CrateFiles { folder, files, bytes })
     }
 
-    /// Returns what changes whenever cargo would compile one of the crates again. It is the same in every checkout.
+    /// Returns a cache key that changes whenever cargo would recompile one of the crates. The key is the same in every
+    /// checkout.
     fn key(&self, compiler: &str) -> Result<String> {
         let mut hasher = DefaultHasher::new();
         compiler.hash(&mut hasher);
@@ -179,7 +180,7 @@ impl<'a> CrateFiles<'a> {
         Amount { crates: names.len(), bytes: self.bytes }
     }
 
-    /// Returns cargo's descriptions: their names, as in `serde-0123456789abcdef/lib-serde.json`, and paths.
+    /// Returns the name and path of each cargo fingerprint file. A name looks like `serde-0123456789abcdef/lib-serde.json`.
     fn fingerprints(&self) -> impl Iterator<Item = (&str, &Path)> {
         let folder = self.folder.join(FINGERPRINTS);
         self.files.iter().filter_map(move |file| {
@@ -188,7 +189,7 @@ impl<'a> CrateFiles<'a> {
         })
     }
 
-    /// Makes a folder with the same files.
+    /// Copies all files into the folder `to`, keeping their relative paths.
     fn copy(&self, to: &Path) -> Result<()> {
         for file in &self.files {
             let copy = to.join(file.strip_prefix(self.folder)?);
@@ -205,16 +206,16 @@ impl fmt::Display for Amount {
     }
 }
 
-/// Returns the crate that a description in cargo's folder is about.
+/// Returns the crate name from the name of a fingerprint file.
 fn crate_in(name: &str) -> Option<&str> {
     let (unit, _) = name.split_once('/')?;
     unit.rsplit_once('-').map(|(name, _)| name)
 }
 
-/// Copies a file with its modification time, by which cargo finds out what is older than its source.
+/// Copies a file and its modification time, which cargo uses to detect outdated files.
 ///
-/// Libraries are linked instead, which takes neither time nor room: rustc writes a new file and renames it (`rustc_metadata::fs`,
-/// `rustc_codegen_ssa::back::archive`). Linkers, build scripts and cargo itself write into the old one.
+/// Libraries are hard-linked instead, which saves time and space. This is safe because rustc writes a new file and renames it
+/// (`rustc_metadata::fs`, `rustc_codegen_ssa::back::archive`). Linkers, build scripts and cargo overwrite their files in place.
 fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
     let is_library = from.extension().is_some_and(|kind| kind == "rlib" || kind == "rmeta");
     if is_library && fs::hard_link(from, to).is_ok() {
@@ -224,7 +225,7 @@ fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
     File::open(to)?.set_modified(fs::metadata(from)?.modified()?)
 }
 
-/// Makes a folder that gets its name when it is complete. Removes what an interrupted run has left of it.
+/// Creates a folder atomically: fills a temporary folder, then renames it. First removes any leftovers of an interrupted run.
 fn make(folder: &Path, fill: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
     let new = folder.with_extension("new");
     remove(&new)?;
@@ -260,12 +261,12 @@ mod tests {
     const OWN: [&str; 2] =
         [".fingerprint/tartand-fedcba9876543210/lib-tartand.json", "deps/libtartand-fedcba9876543210.rlib"];
 
-    /// A time that the file system keeps only if it is copied to the nanosecond.
+    /// Returns a fixed timestamp with nanoseconds, to check that copies keep the full precision.
     fn earlier() -> SystemTime {
         SystemTime::UNIX_EPOCH + Duration::new(1_000_000_000, 123_456_789)
     }
 
-    /// Makes a folder as cargo leaves it, with a dependency and a package of the workspace.
+    /// Creates a fake cargo output folder with one dependency and one workspace package.
     fn build(debug: &Path, text: &str) {
         for file in DEPENDENCY.iter().chain(&OWN) {
             let path = debug.join(file);
@@ -291,7 +292,7 @@ mod tests {
         build(&built, "1");
         let amount = Amount { crates: 1, bytes: 5 };
         assert_eq!(keep(&cache, &built).unwrap().as_ref(), Some(&amount));
-        assert_eq!(keep(&cache, &built).unwrap(), None, "they are there");
+        assert_eq!(keep(&cache, &built).unwrap(), None, "the crates are already cached");
 
         let restored = folder.path().join("b/debug");
         assert_eq!(cache.restore(&restored).unwrap(), Some(amount));
@@ -301,7 +302,7 @@ mod tests {
             assert_eq!(fs::metadata(&path).unwrap().modified().unwrap(), earlier(), "{file}");
         }
         assert!(OWN.iter().all(|file| !restored.join(file).exists()));
-        assert_eq!(cache.restore(&restored).unwrap(), None, "what is built stays");
+        assert_eq!(cache.restore(&restored).unwrap(), None, "an existing build is not replaced");
     }
 
     #[test]
@@ -326,7 +327,7 @@ mod tests {
         keep(&cache, &built).unwrap();
         fs::remove_dir_all(&built).unwrap();
         build(&built, "22");
-        // As a run leaves them that was killed.
+        // Simulate the leftovers of a killed run.
         let restored = folder.path().join("b/debug");
         for unfinished in [cache.folder.join("kept.new/deps"), folder.path().join("b/debug.new/deps")] {
             fs::create_dir_all(&unfinished).unwrap();

@@ -10,10 +10,11 @@ use super::{DOCUMENTATION, VERSION, copy, text, write};
 use crate::run;
 use crate::target::Target;
 
-/// The maintainer scripts.
+/// The Debian maintainer scripts, which dpkg runs during installation and removal.
 const SCRIPTS: [&str; 4] = ["preinst", "postinst", "prerm", "postrm"];
 
-/// Adds the files that Debian requires to `tree`, and packs it into the directory `to`. Returns the package.
+/// Adds the files that Debian requires to `tree`, and packs the tree into a package in the directory `to`. Returns the
+/// package's path.
 pub(super) fn build(
     root: &Path,
     target: Target,
@@ -24,7 +25,7 @@ pub(super) fn build(
     let (source, control) = (root.join("deploy/debian"), tree.join("DEBIAN"));
     let template = fs::read_to_string(source.join("control"))?;
     let documentation = tree.join(DOCUMENTATION);
-    // Section 12.5: refer to Debian's copy of the license.
+    // Debian Policy section 12.5: the copyright file refers to Debian's copy of the license.
     copy(&source.join("copyright"), &documentation.join("copyright"), 0o644)?;
     write(&documentation.join("changelog"), &changelog(root, &template)?)?;
     run::captured(&mut run::command("gzip", &documentation, &["-9n", "changelog"]))?;
@@ -49,12 +50,14 @@ pub(super) fn build(
     Ok(package)
 }
 
-/// Returns a version in Debian's form, in which a tilde sorts a development build before its release (section 5.6.12).
+/// Converts a version to Debian's format, where `~` sorts a development build before its release (Debian Policy section
+/// 5.6.12).
 fn debian_version(version: &str) -> String {
     version.replace('-', "~")
 }
 
-/// Returns the date of a version for `date --date`: the one in the changelog, or the present for a development build.
+/// Returns a version's release date as an argument for `date --date`: the date in the changelog, or `now` for a development
+/// build.
 fn release_day<'a>(changes: &'a str, version: &str) -> Result<&'a str> {
     let heading = format!("## {version} - ");
     let day = changes.lines().find_map(|line| line.strip_prefix(&heading));
@@ -62,7 +65,7 @@ fn release_day<'a>(changes: &'a str, version: &str) -> Result<&'a str> {
         .with_context(|| format!("CHANGELOG.md has no heading `{heading}DATE`"))
 }
 
-/// Returns a changelog in the format of section 4.4.
+/// Returns a changelog in the format of Debian Policy section 4.4.
 fn changelog(root: &Path, control: &str) -> Result<String> {
     let (changes, version) = (fs::read_to_string(root.join("CHANGELOG.md"))?, debian_version(VERSION));
     let day = release_day(&changes, VERSION)?;
@@ -76,7 +79,7 @@ fn changelog(root: &Path, control: &str) -> Result<String> {
     ))
 }
 
-/// Returns the version of the C library that the programs were linked with, which is the oldest that they support.
+/// Returns the version of the C library that the programs were linked with. This is the oldest version that they support.
 fn libc(root: &Path, target: Target) -> Result<String> {
     let package = format!("libc6:{}", target.name());
     let version = run::captured(&mut run::command("dpkg-query", root, &["-Wf", "${Version}", &package]))?;

@@ -1,4 +1,4 @@
-//! The rows that `cargo xtask soak` can run: which tests each has, and what they need.
+//! The list of long tests for `cargo xtask soak`. Each row selects some tests and states what they need.
 
 use std::path::Path;
 
@@ -7,29 +7,29 @@ use clap::builder::{PossibleValue, PossibleValuesParser};
 
 use crate::{envoy, kernels, kubernetes, releases};
 
-/// Tests that CI runs a short time or not at all.
+/// One entry of the soak run: a group of tests that CI runs only briefly or not at all.
 pub(super) struct Row {
-    /// What `--only` calls it.
+    /// The name that selects this row with `--only`.
     pub(super) name: &'static str,
-    /// What is tried, for people and for the table.
+    /// The description shown in `--help` and in the results table.
     pub(super) what: &'static str,
-    /// The test program by cargo's name.
+    /// The name of the cargo test target.
     pub(super) program: &'static str,
-    /// A part of the names of its tests.
+    /// The test filter: a substring of the names of the tests to run.
     pub(super) tests: &'static str,
-    /// Has the tests do more than in CI.
+    /// The name and value of an environment variable that makes the tests do more than in CI.
     pub(super) variable: Option<(&'static str, &'static str)>,
-    /// Whether its tests assert the times that Tartan promises.
+    /// Whether the tests assert Tartan's timing guarantees.
     pub(super) is_timed: bool,
-    /// Makes what the tests need besides the workspace's programs.
+    /// Builds or downloads what the tests need in addition to the workspace's programs.
     pub(super) prepare: fn(&Path) -> Result<()>,
-    /// Whether times are measured, or so much is computed that it pays to build everything for release.
+    /// Whether to use a release build, because the tests measure time or are CPU-intensive.
     pub(super) is_optimized: bool,
 }
 
-/// The program whose tests print rows of their own.
+/// The test program whose tests print their own rows for the results table.
 const SOAK: &str = "soak";
-/// The variable that gives every lab `fastPath: off`, and its value.
+/// The name and value of the environment variable that sets `fastPath: off` in every lab.
 const NO_FAST_PATH: (&str, &str) = ("LAB_FAST_PATH", "off");
 
 const ROWS: &[Row] = &[
@@ -47,7 +47,7 @@ const ROWS: &[Row] = &[
     row("replacements", "an identity, and then the policy table, is replaced 1,000 times: no packet gets a wrong verdict")
         .of("kernel-integration", "policy::replacement::replacing_")
         .with("TARTAN_REPLACEMENTS", "1000"),
-    row("forecasts", "200 random changes of policies: what `plan` says of packets and streams comes true")
+    row("forecasts", "200 random changes of policies: `plan` predicts the effect on packets and connections")
         .of("policy", "foretell")
         .with("TARTAN_FORECASTS", "200"),
     row("promises", "100 seeded mixes of features and faults: security holds, and reports are true")
@@ -86,18 +86,18 @@ const ROWS: &[Row] = &[
     .needs(kernels::run),
     row(
         "withdrawn",
-        "IPsec keys of a password that was replaced while no agent ran end, on Debian's kernels",
+        "IPsec keys are removed if their password was replaced while no agent ran, on Debian's kernels",
     )
     .of("sleeve", "withdrawn_password")
     .needs(kernels::run),
-    row("hails", "100 rows of 12 random damages to a node, routed and bridged: all is repaired")
+    row("hails", "100 bursts of 12 random faults on a node, routed and bridged: everything is repaired")
         .of("drills", "a_hail_of_damages")
         .with("TARTAN_HAILS", "100"),
     row("encrypted", "100 agents killed while encryption is required: no packet between nodes is readable")
         .of("sleeve", "nothing_is_readable")
         .with("TARTAN_ENCRYPTED_KILLS", "100")
         .timed(),
-    row("sleeve", "pods of each family, bridged and routed, by the sleeve alone: guards and policy hold")
+    row("sleeve", "pods of each family, bridged and routed, with the sleeve as the only path: guards and policy hold")
         .of("sleeve", "with_the_sleeve_alone")
         .with("TARTAN_SLEEVE_NETWORKS", "6")
         .timed(),
@@ -107,7 +107,7 @@ const ROWS: &[Row] = &[
     row("partitions", "10,000 partitions of simulated meshes: no address given twice")
         .of("sim-integration", "mesh::no_address_is_given_twice")
         .with("TARTAN_MESH_RUNS", "1000"),
-    row("members", "1,000 simulated nodes in a mesh: none costs more than one of 10, newcomers known in 5 s")
+    row("members", "1,000 simulated nodes in a mesh: the cost per node is no higher than with 10, new nodes are known in 5 s")
         .of("sim-integration", "mesh::many_nodes")
         .with("TARTAN_MESH_NODES", "1000"),
     row("gossip", "simulated meshes of 10 to 1,000 nodes: idle traffic grows at most logarithmically")
@@ -132,19 +132,19 @@ const ROWS: &[Row] = &[
     row("openvswitch", "Open vSwitch on Debian's kernels: policy holds, known flows outlive the agent")
         .of("mesh", "known_flows")
         .needs(kernels::run),
-    row("outages", "Kubernetes' API is away, slow or refuses for a minute each: no packet is lost")
+    row("outages", "the Kubernetes API is down, slow or rejects requests for a minute each: no packet is lost")
         .of("cluster", "outage")
         .with("TARTAN_OUTAGE", "60")
         .needs(image),
-    row("told", "all stories about NetworkPolicies, by kubectl on real kubelets")
+    row("told", "all NetworkPolicy scenarios, applied with kubectl on real kubelets")
         .of("policy", "in_kubernetes")
         .with("TARTAN_ALL_STORIES", "1")
         .needs(image),
-    row("older", "Kubernetes 1.20 answers wrongly, gets kinds late, and wants new tokens: policies hold")
+    row("older", "Kubernetes 1.20 returns bad responses, gets CRDs late, and requires new tokens: policies hold")
         .of("api", "kubernetes_1_20")
         .needs(image)
         .timed(),
-    row("newest", "the current API server answers wrongly: policies hold, and are exact 5 s afterwards")
+    row("newest", "the current API server returns bad responses: policies hold, and are exact 5 s afterwards")
         .of("api", "right_ones_are_followed")
         .needs(image)
         .timed(),
@@ -220,23 +220,23 @@ const ROWS: &[Row] = &[
     row("refusals", "server-side apply works, and `status` explains Pod Security and a refused `kubectl exec`")
         .of("installs", "refusals::")
         .needs(image),
-    row("absence", "an agent stays away for 7 minutes: no pod is evicted, and no packet is lost")
+    row("absence", "an agent is down for 7 minutes: no pod is evicted, and no packet is lost")
         .of("cluster", "absence::")
         .with("TARTAN_ABSENCE", "420")
         .needs(image),
     row("sandboxes", "addresses of sandboxes that got no DEL are released, also after a reboot")
         .of("cluster", "sandboxes")
         .needs(image),
-    row("static", "static pods of a real kubelet are judged by their labels")
+    row("static", "policies select static pods of a real kubelet by their labels")
         .of("cluster", "static_pods")
         .needs(image),
-    row("metrics", "a container without rights serves metrics to those whom Kubernetes allows it")
+    row("metrics", "an unprivileged container serves metrics to clients that Kubernetes authorizes")
         .of("cluster", "metrics")
         .needs(image),
-    row("proxied", "Envoy in a pod of a real kubelet asks about requests, by a policy of kubectl")
+    row("proxied", "Envoy in a pod of a real kubelet authorizes requests with a policy applied by kubectl")
         .of("cluster", "envoy")
         .needs(|root| envoy::run(root).and_then(|()| image(root))),
-    row("pods", "10,000 pods made and removed: nothing is left, no address given twice"),
+    row("pods", "10,000 pods added and removed: no leaks, no duplicate addresses"),
     row("births", "10,000 pods started under policies: no packet escapes"),
     row("runtimes::compose", "services of docker-compose find each other").needs(kernels::run),
     row("runtimes::storm", "Docker and agents are killed while containers come and go").needs(kernels::run),
@@ -263,11 +263,11 @@ const ROWS: &[Row] = &[
         "`cargo install --git` does the same, with what is committed; builds for about 12 minutes",
     )
     .of(SOAK, "installed::install"),
-    row("stories", "100 seeded sequences of faults: a full matrix 5 s after the last healing").optimized(),
+    row("stories", "100 seeded sequences of faults: full connectivity 5 s after the last fault ends").optimized(),
     row("kills", "1,000 agents killed under probes: no packet is lost").optimized(),
     row("changes", "a minute of 1,000 changes of policies a second: other traffic goes on").optimized(),
-    row("etcd_away", "10 minutes without etcd, which then has all that it had").optimized(),
-    row("etcd_wiped", "10 minutes without etcd, which then is empty").optimized(),
+    row("etcd_away", "etcd is down for 10 minutes, and returns with its data").optimized(),
+    row("etcd_wiped", "etcd is down for 10 minutes, and returns empty").optimized(),
     row("mesh_times", "a mesh: 5 nodes up in 10 s, moved pods found in 1 s, one view 5 s after a partition")
         .of("mesh", "in_time")
         .timed()
@@ -280,31 +280,31 @@ const ROWS: &[Row] = &[
         .of("paths", "direct_on_the_link")
         .timed()
         .optimized(),
-    row("health_times", "a dead peer of many is told in 6 s")
+    row("health_times", "one dead peer among many is reported in 6 s")
         .of("health", "told_in_time")
         .timed()
         .optimized(),
-    row("policy_times", "agents hear of objects and of each other's pods in 1 s")
+    row("policy_times", "agents receive objects and each other's pods in 1 s")
         .of("policy", "objects::")
         .timed()
         .optimized(),
-    row("denied_times", "what policies refuse is shown to somebody who looks in 4 s")
+    row("denied_times", "connections that policies deny are shown to the user in 4 s")
         .of("policy_denied", "see_whom")
         .timed()
         .optimized(),
 ];
 
-/// The names that `--only` takes.
+/// Returns a parser for the row names that `--only` accepts.
 pub(super) fn names() -> PossibleValuesParser {
     PossibleValuesParser::new(ROWS.iter().map(|row| PossibleValue::new(row.name).help(row.what)))
 }
 
-/// The rows with these names, in the order of the table; all of them without a name.
+/// Returns the rows named in `only`, in table order. Returns all rows if `only` is empty.
 pub(super) fn chosen(only: &[String]) -> impl Iterator<Item = &'static Row> {
     ROWS.iter().filter(move |row| only.is_empty() || only.iter().any(|name| name == row.name))
 }
 
-/// The test with this name of the program [`SOAK`].
+/// Returns a row that runs the test `name` of the test program [`SOAK`].
 const fn row(name: &'static str, what: &'static str) -> Row {
     Row {
         name,
@@ -340,7 +340,7 @@ impl Row {
     }
 }
 
-/// Makes the image that nodes of Kubernetes run.
+/// Builds the image that Kubernetes nodes run.
 fn image(root: &Path) -> Result<()> {
     kubernetes::prepare(root).map(drop)
 }

@@ -1,4 +1,4 @@
-//! Which tests to run: all, or those of some files in folders `tests/`.
+//! Selects tests by file: either all tests, or the tests in given files of the `tests/` directories.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use cargo_metadata::{Metadata, Target};
 use super::Part;
 use super::suite::Test;
 
-/// The tests of a part that are run.
+/// The test files selected with `--test`, or all tests.
 #[derive(Debug, Default)]
 pub(crate) enum Choice {
     #[default]
@@ -16,21 +16,21 @@ pub(crate) enum Choice {
     Files(Vec<TestFile>),
 }
 
-/// A test program, or a module of one that has a file of its own.
+/// A test program, or one of its modules that is in a separate file.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct TestFile {
     pub(super) package: String,
-    /// The program by cargo's name.
+    /// The name of the cargo test target.
     pub(super) program: String,
-    /// None for the whole program.
+    /// The module's name, or `None` for the whole program.
     pub(super) module: Option<String>,
 }
 
 impl Choice {
-    /// Finds files by their names in the packages of a part. Without names, all tests are chosen.
+    /// Finds the test files with the given names in the packages of `part`. Selects all tests if `names` is empty.
     ///
     /// # Errors
-    /// When no package of the workspace has a file of one of the names.
+    /// Fails if a name matches no test file in the workspace.
     pub(crate) fn of(metadata: &Metadata, part: Part, names: &[String]) -> Result<Choice> {
         if names.is_empty() {
             return Ok(Choice::All);
@@ -48,7 +48,7 @@ impl Choice {
         Ok(Choice::Files(chosen))
     }
 
-    /// The programs with these tests, by cargo's names. None for all that there are.
+    /// Returns the cargo target names of the selected test programs, or `None` if all are selected.
     pub(crate) fn programs(&self) -> Option<BTreeSet<&str>> {
         match self {
             Choice::All => None,
@@ -56,7 +56,7 @@ impl Choice {
         }
     }
 
-    /// Whether a test is one of them.
+    /// Returns true if the test is selected.
     pub(crate) fn has(&self, test: &Test) -> bool {
         match self {
             Choice::All => true,
@@ -75,7 +75,7 @@ impl TestFile {
     }
 }
 
-/// The files of a package that have this name: a program, or else modules.
+/// Returns the package's test program called `name`. If there is none, returns the test modules with that name.
 fn files(package: &str, targets: &[Target], name: &str) -> Vec<TestFile> {
     let file = |program: &Target, module: Option<&str>| TestFile {
         package: package.to_owned(),
@@ -92,7 +92,7 @@ fn files(package: &str, targets: &[Target], name: &str) -> Vec<TestFile> {
     }
 }
 
-/// Whether a program in a folder of its own has a module in this file or folder.
+/// Returns true if the test program's root is a `main.rs` with a module `NAME.rs` or `NAME/mod.rs` next to it.
 fn has_module(program: &Target, name: &str) -> bool {
     let source = &program.src_path;
     let folder = source.parent().filter(|_| source.ends_with("main.rs") && name != "main");

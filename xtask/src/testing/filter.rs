@@ -9,7 +9,7 @@ use clap::Args;
 
 use crate::{machine, run};
 
-/// A test runs if it passes every option that is given.
+/// Options that select tests. A test runs only if it matches every given option.
 #[derive(Args, Debug, Default)]
 pub(crate) struct Filter {
     /// Run only the tests whose full name, `PACKAGE PROGRAM::MODULE::TEST`, contains one of these texts.

@@ -1,4 +1,4 @@
-//! What a test leaves behind when it is ended: labs and network namespaces, found by its process id in their names.
+//! Cleans up the labs and network namespaces of a killed test. They are found by the test's process ID in their names.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,15 +10,15 @@ use cargo_metadata::MetadataCommand;
 
 use crate::run;
 
-/// Where labs keep their files, a folder each.
+/// The directory with one subdirectory of files for each lab.
 const LABS: &str = "/run/tartan-lab";
-/// Where network namespaces have their names (ip-netns(8)).
+/// The directory of named network namespaces. See ip-netns(8).
 const NAMESPACES: &str = "/run/netns";
 
-/// Removes the labs and network namespaces of a test whose process was ended.
+/// Removes the labs and network namespaces of a test whose process was killed.
 ///
 /// # Errors
-/// When one of them cannot be removed.
+/// Fails if a lab or namespace cannot be removed.
 pub(crate) fn remove(root: &Path, pid: u32) -> Result<()> {
     let namespaces = names(Path::new(NAMESPACES))?;
     let labs = labs_of(pid, &names(Path::new(LABS))?, &namespaces);
@@ -26,7 +26,7 @@ pub(crate) fn remove(root: &Path, pid: u32) -> Result<()> {
         let metadata = MetadataCommand::new().manifest_path(root.join("Cargo.toml")).no_deps().exec()?;
         let program = metadata.target_directory.join("debug/tartan");
         for lab in labs {
-            // In a group of its own, so that another Ctrl-C does not end it halfway.
+            // Use a separate process group, so that a second Ctrl-C does not interrupt the cleanup.
             run::captured(run::command(&program, root, &["lab", "down", "--name", &lab]).process_group(0))?;
         }
     }
@@ -36,7 +36,7 @@ pub(crate) fn remove(root: &Path, pid: u32) -> Result<()> {
     Ok(())
 }
 
-/// The names in a folder; none if it does not exist.
+/// Returns the names of a directory's entries, or an empty list if the directory does not exist.
 fn names(folder: &Path) -> Result<Vec<String>> {
     if !folder.exists() {
         return Ok(Vec::new());
@@ -45,14 +45,15 @@ fn names(folder: &Path) -> Result<Vec<String>> {
     Ok(entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect())
 }
 
-/// Labs called `NAME-PID`, by their folders and by their namespaces `tartan-NAME-PID_PLACE`.
+/// Returns the labs named `NAME-PID`. They are found by their directories and by their namespaces, `tartan-NAME-PID_PLACE`.
 fn labs_of(pid: u32, folders: &[String], namespaces: &[String]) -> BTreeSet<String> {
     let of_namespace = |name: &'_ String| Some(name.strip_prefix("tartan-")?.split_once('_')?.0.to_owned());
     let all = folders.iter().cloned().chain(namespaces.iter().filter_map(of_namespace));
     all.filter(|lab| lab.ends_with(&format!("-{pid}"))).collect()
 }
 
-/// Whether it is a namespace that a test made for itself: `tartan-test-WHAT-PID` or `tartan-test-WHAT-PID-NUMBER`.
+/// Returns true if the test process `pid` created this temporary namespace: `tartan-test-WHAT-PID` or
+/// `tartan-test-WHAT-PID-NUMBER`.
 fn is_scratch(name: &str, pid: u32) -> bool {
     name.starts_with("tartan-test-") && format!("{name}-").contains(&format!("-{pid}-"))
 }

@@ -1,4 +1,4 @@
-//! One process in a process group of its own, with a time limit and its output in a file.
+//! Runs a process in its own process group, with a time limit, and captures its output in a file.
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
@@ -16,49 +16,49 @@ use crate::stop::Stop;
 
 /// How long a process may take to clean up after SIGTERM, before SIGKILL.
 const GRACE: Duration = Duration::from_secs(20);
-/// The longest pause between two looks at a process.
+/// Maximum interval between two checks of whether a process has exited.
 const LONGEST_PAUSE: Duration = Duration::from_millis(20);
-/// How much of the output is read back, from its end.
+/// Maximum number of bytes that are kept from the end of a process's output.
 const OUTPUT_BYTES: u64 = 256 << 10;
 
-/// How a process ended.
+/// The result of running a process.
 #[derive(Debug)]
 pub(crate) struct Ended {
     pub(crate) cause: Cause,
     pub(crate) took: Duration,
-    /// The end of what it wrote to standard output and standard error.
+    /// The last part of the process's standard output and standard error.
     pub(crate) output: String,
-    /// Its process id, which names what it may have left behind.
+    /// The process ID. It appears in the names of any labs and namespaces that the process left behind.
     pub(crate) pid: u32,
 }
 
 /// Why a process ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
-    /// By itself.
+    /// The process exited without being stopped by the runner.
     Exit(ExitStatus),
-    /// It was ended because it reached its limit.
+    /// The process was killed because it reached its time limit.
     Limit,
-    /// It was ended because this program was asked to stop.
+    /// The process was killed because xtask received a termination signal.
     Stopped,
 }
 
 /// How long a process may run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
-    /// From then on it counts as slow.
+    /// The time after which the process is reported as slow.
     pub(crate) slow: Duration,
-    /// Then it is ended.
+    /// The time after which the process is killed.
     pub(crate) end: Duration,
 }
 
-/// Runs a command to its end, or to its limit; calls `slow` if it takes long. Nothing of its process group is left
-/// afterwards.
+/// Runs a command until it exits or reaches its time limit, then kills the rest of its process group. Calls `slow` if the
+/// command runs longer than `limits.slow`.
 ///
 /// # Errors
-/// When it cannot be started, waited for, or its output cannot be read.
+/// Fails if the command cannot be started or waited for, or if its output cannot be read.
 pub(crate) fn run(command: &mut Command, limits: Limits, stop: &Stop, slow: impl FnOnce()) -> Result<Ended> {
-    let mut output = tempfile::tempfile().context("cannot make a temporary file for a test's output")?;
+    let mut output = tempfile::tempfile().context("cannot create a temporary file for a test's output")?;
     // Both descriptors share one file offset, so that the lines stay in order (dup(2)).
     command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output.try_clone()?).process_group(0);
     let start = Instant::now();
@@ -71,12 +71,12 @@ pub(crate) fn run(command: &mut Command, limits: Limits, stop: &Stop, slow: impl
         interrupted = wait(group, limits.end.saturating_sub(limits.slow), stop)?;
     }
     if interrupted.is_some() {
-        // The group may have ended just now.
+        // Ignore the error: the process group may have just exited.
         killpg(group, Signal::SIGTERM).ok();
         wait(group, GRACE, &Stop::default())?;
     }
     let took = start.elapsed();
-    // The leader is not reaped yet, so that no other process can have its number.
+    // The group leader has not been reaped yet, so its ID cannot have been reused by another process.
     killpg(group, Signal::SIGKILL).ok();
     let status = child.wait()?;
     Ok(Ended {
@@ -87,7 +87,7 @@ pub(crate) fn run(command: &mut Command, limits: Limits, stop: &Stop, slow: impl
     })
 }
 
-/// Waits until the process has ended, without reaping it; gives the reason if it has not.
+/// Waits for the process to exit, without reaping it. Returns `None` if it exited, or else the reason why the wait ended early.
 fn wait(process: Pid, limit: Duration, stop: &Stop) -> Result<Option<Cause>> {
     let start = Instant::now();
     let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT | WaitPidFlag::WNOHANG;
@@ -129,7 +129,7 @@ mod tests {
         let stat = || fs::read_to_string(format!("/proc/{pid}/stat"));
         let deadline = Instant::now() + LONG;
         while stat().is_ok_and(|stat| !stat.contains(") Z")) {
-            assert!(Instant::now() < deadline, "{pid} is still there");
+            assert!(Instant::now() < deadline, "process {pid} is still running");
             thread::sleep(Duration::from_millis(5));
         }
     }
@@ -147,7 +147,7 @@ mod tests {
         let child = folder.path().join("child");
         let script = "sleep 600 & echo $! >\"$0.new\"; mv \"$0.new\" \"$0\"; wait";
         let limits = Limits { slow: Duration::from_millis(1), end: Duration::from_millis(2) };
-        // Its time is over once it has a child, however long that takes.
+        // Delay the timeout until the shell has started its child, however long that takes.
         let wait_for_child = || {
             while !child.exists() {
                 thread::sleep(Duration::from_millis(5));
@@ -172,7 +172,7 @@ mod tests {
         let report = folder.path().join("report");
         let limits = Limits { slow: Duration::from_millis(10), end: LONG };
         let mut command = Command::new("sh");
-        // It ends by the report.
+        // The shell exits only after the `slow` callback has created the file.
         command.args(["-c", "until [ -e \"$0\" ]; do sleep 0.01; done"]).arg(&report);
         let ended = run(&mut command, limits, &Stop::default(), || fs::write(&report, "").unwrap()).unwrap();
         assert!(matches!(ended.cause, Cause::Exit(status) if status.success()), "{ended:?}");

@@ -1,4 +1,4 @@
-//! What people see of the tests: a line for each, the output of those that fail, and the sum.
+//! Prints test results: one line per test, the output of failed tests, and the totals.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,9 +8,9 @@ use super::process::{Cause, Ended};
 use super::suite::Test;
 use crate::run;
 
-/// A test that lacks something slow to make prints this and the reason, and returns.
+/// The marker of a skipped test. A test that lacks a prerequisite prints this marker and the reason, then returns.
 pub(crate) const SKIPPED: &str = "SKIPPED: ";
-/// How the reason for a skip starts if the running kernel lacks what the test needs.
+/// The prefix of a skip reason that means that the running kernel lacks a required feature.
 const FORCED_BY_KERNEL: &str = "this kernel";
 /// How many lines of a failed test's output are shown.
 const SHOWN_LINES: usize = 200;
@@ -20,7 +20,7 @@ const SHOWN_LINES: usize = 200;
 pub(crate) struct Tally {
     pub(crate) passed: u64,
     pub(crate) failed: u64,
-    /// How many were skipped for each reason.
+    /// The number of skipped tests for each reason.
     skipped: BTreeMap<String, u64>,
 }
 
@@ -33,7 +33,7 @@ impl Tally {
         }
     }
 
-    /// A line for each reason why tests were skipped.
+    /// Returns one line for each skip reason, with the number of tests.
     pub(crate) fn reasons(&self) -> String {
         let line = |(reason, count): (&String, &u64)| match count {
             1 => format!("SKIPPED 1 test: {reason}\n"),
@@ -69,7 +69,7 @@ impl Outcome {
     fn without_avoidable_skip(self) -> Outcome {
         match self {
             Outcome::Skipped(reason) if !reason.starts_with(FORCED_BY_KERNEL) => {
-                Outcome::Failed(format!("skipped in spite of --all: {reason}"))
+                Outcome::Failed(format!("skipped despite --all: {reason}"))
             }
             other => other,
         }
@@ -90,15 +90,15 @@ struct Progress {
 }
 
 impl Report {
-    /// A report on so many tests.
+    /// Creates a report for `expected` tests, and prints that number.
     pub(crate) fn new(expected: usize, forbids_skips: bool) -> Report {
         println!("{expected} tests");
         Report { expected, forbids_skips, progress: Mutex::default() }
     }
 
-    /// Prints a test's line, and its output if it failed.
+    /// Counts and prints a test's result. Also prints the test's output if it failed.
     pub(crate) fn record(&self, test: &Test, ended: &Ended) {
-        // A test that was stopped with the whole run has no result.
+        // A test that was interrupted because the whole run was stopped has no result.
         let Some(outcome) = judge(ended) else { return };
         let outcome = if self.forbids_skips { outcome.without_avoidable_skip() } else { outcome };
         let name = test.full_name();
@@ -119,7 +119,7 @@ impl Report {
         });
     }
 
-    /// Counts a test that could not be run at all as failed.
+    /// Records a failure for a test that could not be run.
     pub(crate) fn record_error(&self, test: &Test, error: &anyhow::Error) {
         let line = format!("{}: {error:#}", test.full_name());
         self.change(|progress| {
@@ -128,12 +128,12 @@ impl Report {
         });
     }
 
-    /// Prints something about a test besides its result.
+    /// Prints a note about a test, such as a warning that it is slow.
     pub(crate) fn note(&self, text: &str) {
         self.change(|_| println!("note    {:>12}  {text}", ""));
     }
 
-    /// Prints the names of the failed tests; gives the sum.
+    /// Prints a summary and the names of the failed tests, and returns the totals.
     pub(crate) fn finish(self) -> Tally {
         let Progress { tally, failures } =
             self.progress.into_inner().unwrap_or_else(|poison| poison.into_inner());
@@ -160,13 +160,13 @@ impl Progress {
 fn judge(ended: &Ended) -> Option<Outcome> {
     Some(match ended.cause {
         Cause::Stopped => return None,
-        Cause::Limit => Outcome::Failed("reached its time limit and was ended".into()),
+        Cause::Limit => Outcome::Failed("killed after reaching its time limit".into()),
         Cause::Exit(status) if !status.success() => Outcome::Failed(status.to_string()),
-        // libtest leaves `test NAME ... ` before the first line that a test prints.
+        // Search the whole line, because libtest prints `test NAME ... ` in front of a test's first line of output.
         Cause::Exit(_) => match ended.output.lines().find_map(|line| line.split_once(SKIPPED)) {
             Some((_, reason)) => Outcome::Skipped(reason.to_owned()),
             None if ended.output.contains("test result: ok. 1 passed") => Outcome::Passed,
-            None => Outcome::Failed("no test of this name ran: was its program built anew meanwhile?".into()),
+            None => Outcome::Failed("no test of this name ran: was the test program rebuilt during the run?".into()),
         },
     })
 }

@@ -1,4 +1,4 @@
-//! Runs tests on several threads, each test in a process.
+//! Runs tests from several threads, each test in its own process.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,7 +13,7 @@ use super::suite::Test;
 use crate::stop::Stop;
 use crate::{kubernetes, lock};
 
-/// What all tests of a run have in common.
+/// The settings and state that all tests of a run share.
 pub(crate) struct Runner<'a> {
     pub(crate) root: &'a Path,
     pub(crate) limits: Limits,
@@ -22,7 +22,7 @@ pub(crate) struct Runner<'a> {
     pub(crate) report: &'a Report,
 }
 
-/// Tests that several threads take one after the other.
+/// A queue of tests that several worker threads share.
 struct Queue<'a> {
     tests: &'a [Test],
     next: AtomicUsize,
@@ -39,8 +39,8 @@ impl<'a> Queue<'a> {
 }
 
 impl Runner<'_> {
-    /// Runs the tests in their order, so many at once, and beside them half as many of those that wait for most of their time.
-    /// Ends early when a signal arrives.
+    /// Runs the tests in order on `at_once` threads. Another `at_once / 2` threads run only the `waiting` tests, which are
+    /// mostly idle. Stops early if a signal arrives.
     pub(crate) fn run(&self, busy: &[Test], waiting: &[Test], at_once: usize) {
         let (busy, waiting) = (Queue::new(busy), Queue::new(waiting));
         let wait = || self.run_queue(&waiting);
@@ -58,7 +58,7 @@ impl Runner<'_> {
         });
     }
 
-    /// Runs one test after the other until none is left, or a signal arrives.
+    /// Runs tests from the queue until it is empty or a signal arrives.
     fn run_queue(&self, queue: &Queue<'_>) {
         while let Some(test) = queue.take() {
             if self.stop.is_requested() {
@@ -75,13 +75,13 @@ impl Runner<'_> {
         command.env(lock::HELD, "1").env("TARTAN_LAB_PATIENCE", "2").env("INSTA_WORKSPACE_ROOT", self.root);
         command.env(kubernetes::SHARED, kubernetes::shared_name());
         command.env("INSTA_UPDATE", if self.golden == Golden::Accept { "always" } else { "no" });
-        let slow = || self.report.note(&format!("{} takes long", test.full_name()));
+        let slow = || self.report.note(&format!("{} is slow", test.full_name()));
         let ended = process::run(&mut command, self.limits, self.stop, slow)?;
         self.report.record(test, &ended);
-        // A test that ends by itself cleans up, also when it fails.
+        // A test that exits normally cleans up after itself, even if it fails.
         let cleaned_up = matches!(ended.cause, Cause::Exit(status) if status.code().is_some());
         if !cleaned_up && let Err(error) = leftovers::remove(self.root, ended.pid) {
-            self.report.note(&format!("{} left something behind: {error:#}", test.full_name()));
+            self.report.note(&format!("cannot clean up after {}: {error:#}", test.full_name()));
         }
         Ok(())
     }

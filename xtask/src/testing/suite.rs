@@ -1,4 +1,4 @@
-//! The tests of the workspace: which programs cargo builds for them, and what each contains.
+//! Builds the workspace's test programs, and lists the tests in each.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::BufReader;
@@ -16,35 +16,35 @@ use crate::run;
 #[derive(Debug, Default)]
 pub(crate) struct Suite {
     tests: Vec<Test>,
-    /// Tests that need the machine alone, as written in the packages' manifests: by themselves, or several with each other.
+    /// The tests that need exclusive use of the machine, from the packages' Cargo.toml files. An inner list with several names
+    /// is a group that runs together.
     alone: Vec<Vec<String>>,
-    /// Tests that wait for most of their time, as written there.
+    /// The tests that are mostly idle, from the packages' Cargo.toml files.
     waiting: Vec<String>,
-    /// Those that are run.
+    /// The test files that are selected to run.
     choice: Choice,
-    /// The full names of the tests that the filter by name rejects.
+    /// The full names of the tests that the name filter excludes.
     filtered_out: BTreeSet<String>,
 }
 
-/// The chosen tests by how they run.
+/// The selected tests, grouped by how they are scheduled.
 #[derive(Debug)]
 pub(crate) struct Split {
-    /// Those that need the machine alone, each together with those that may run beside it.
+    /// Tests that need exclusive use of the machine. The tests of each inner list run together.
     pub(crate) alone: Vec<Vec<Test>>,
-    /// Those that wait for most of their time.
+    /// Tests that are idle most of the time.
     pub(crate) waiting: Vec<Test>,
-    /// All others.
+    /// All other tests.
     pub(crate) busy: Vec<Test>,
 }
 
-/// One test.
+/// A single test function, and the program that contains it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Test {
-    /// The package that it belongs to.
     pub(crate) package: String,
-    /// The test program by cargo's name.
+    /// The name of the cargo target that contains the test.
     pub(crate) target: String,
-    /// Its path inside the program, as in `module::name`.
+    /// The test's path inside its program, such as `module::name`.
     pub(crate) name: String,
     program: PathBuf,
     folder: PathBuf,
@@ -59,17 +59,17 @@ struct Program {
 }
 
 impl Test {
-    /// What people call it: `package target::module::name`.
+    /// Returns the name shown to the user: `package target::module::name`.
     pub(crate) fn full_name(&self) -> String {
         format!("{} {}", self.package, self.short_name())
     }
 
-    /// What the manifest calls it: `target::module::name`.
+    /// Returns the name used in Cargo.toml: `target::module::name`.
     fn short_name(&self) -> String {
         format!("{}::{}", self.target, self.name)
     }
 
-    /// The command that runs this test and no other, where cargo would run it.
+    /// Returns a command that runs only this test, in the working directory that cargo would use.
     pub(crate) fn command(&self) -> Command {
         let mut command = run::without_cargo_variables(&self.program);
         command.args(["--exact", &self.name, "--nocapture"]).current_dir(&self.folder);
@@ -79,14 +79,14 @@ impl Test {
 }
 
 impl Suite {
-    /// Builds the test programs that hold these files, or all of them, and asks each for its tests. Ignored tests are left out:
-    /// they belong to other commands.
+    /// Builds the test programs that contain the files in `filter`, or all test programs, and lists their tests. Ignored tests
+    /// are excluded, because other commands run them.
     ///
-    /// Cargo is always given the whole workspace: for a single package it would choose other features of the dependencies
-    /// and build them again.
+    /// Always builds with `--workspace`. For a single package, cargo would select different features and rebuild the
+    /// dependencies.
     ///
     /// # Errors
-    /// When there is no such file, the build fails or a program cannot be asked.
+    /// Fails if a test file does not exist, the build fails, or a program cannot list its tests.
     pub(crate) fn build(root: &Path, part: Part, filter: &Filter) -> Result<Suite> {
         let metadata = MetadataCommand::new().manifest_path(root.join("Cargo.toml")).no_deps().exec();
         let metadata = metadata.context("cargo metadata failed")?;
@@ -102,7 +102,7 @@ impl Suite {
                 package.targets.iter().any(|target| entry.split("::").next() == Some(&target.name))
             };
             if let Some(entry) = alone.iter().chain(&waiting).flatten().find(|entry| !has_target(entry)) {
-                bail!("{}: there is no test file of {entry:?}; correct the entry", package.manifest_path);
+                bail!("{}: no test file matches {entry:?}; correct the entry", package.manifest_path);
             }
             suite.alone.extend(alone);
             suite.waiting.extend(waiting.into_iter().flatten());
@@ -115,10 +115,10 @@ impl Suite {
         Ok(suite)
     }
 
-    /// Sorts the chosen tests by how their manifests have them run.
+    /// Groups the selected tests by the scheduling that their Cargo.toml files specify.
     ///
     /// # Errors
-    /// When a manifest names a test that does not exist.
+    /// Fails if a Cargo.toml names a test that does not exist.
     pub(crate) fn split(self) -> Result<Split> {
         let matches = |entry: &str, test: &Test| {
             let name = test.short_name();
@@ -156,7 +156,7 @@ impl Suite {
 
 fn build_programs(root: &Path, choice: &Choice, metadata: &Metadata) -> Result<Vec<Program>> {
     let chosen = choice.programs();
-    // Without a name cargo would build all of them.
+    // No program is selected. Return early, because cargo would build all programs if it got no `--test` option.
     if chosen.as_ref().is_some_and(BTreeSet::is_empty) {
         return Ok(Vec::new());
     }
@@ -212,12 +212,13 @@ impl Program {
     }
 }
 
-/// The tests in a list that libtest prints: `module::name: test`.
+/// Parses the test names from libtest's `--list` output, whose lines look like `module::name: test`.
 fn names_in(list: &str) -> Vec<String> {
     list.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect()
 }
 
-/// The entries of a list in `[package.metadata.tests]`: each a name, or a list of those that run together.
+/// Returns the entries of the list `key` in `[package.metadata.tests]`. Each entry is one test name, or a list of tests that
+/// run together.
 fn entries(metadata: &serde_json::Value, key: &str) -> Vec<Vec<String>> {
     let entries = metadata.pointer(&format!("/tests/{key}")).and_then(serde_json::Value::as_array);
     let names = |entry: &serde_json::Value| {

@@ -1,20 +1,20 @@
-//! Lints for the agent's structure: components own their state, and only the event loop joins them.
+//! Lints for the agent's structure: each component owns its state, and only the event loop connects components.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::code::{code_only, line_of, words};
 use super::workspace::{Breach, File, Lint, Workspace};
 
-/// Every lint of this file.
+/// All lints in this file.
 pub(crate) const LINTS: &[Lint] = &[components_do_not_take_the_agent, components_are_not_in_a_circle];
 
 const SOURCES: &str = "apps/tartand/src/";
-/// The file of `struct Agent`.
+/// The file that defines `struct Agent`.
 const AGENT: &str = "apps/tartand/src/agent.rs";
-/// The roots of the library and the program belong to no component.
+/// The crate roots, `lib.rs` and `main.rs`, which belong to no component.
 const ROOTS: [&str; 2] = ["lib", "main"];
 
-/// Which components each component uses, by name.
+/// A map from each component's name to the components that it imports.
 type Uses<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
 fn components_do_not_take_the_agent(workspace: &Workspace) -> Vec<Breach> {
@@ -36,7 +36,7 @@ fn components_do_not_take_the_agent(workspace: &Workspace) -> Vec<Breach> {
     sources(workspace).filter(|file| file.path != AGENT).flat_map(in_file).collect()
 }
 
-/// Whether the type at this place follows `mut`, with or without a path before its name.
+/// Returns true if the type name at byte offset `place` follows `mut`. The name may have a path prefix.
 fn is_borrowed_mutably(code: &str, place: usize) -> bool {
     let before = code.split_at(place).0;
     let is_path = |c: char| c.is_alphanumeric() || c == '_' || c == ':';
@@ -44,7 +44,8 @@ fn is_borrowed_mutably(code: &str, place: usize) -> bool {
     before.trim_end().strip_suffix("mut").is_some_and(|rest| !rest.ends_with(is_path))
 }
 
-/// Whether the type at this place is in the first line of an `impl`, whose methods may take `&mut self`.
+/// Returns true if the type name at byte offset `place` is in the header of an `impl` block, whose methods could take `&mut
+/// self`.
 fn is_implemented(code: &str, place: usize) -> bool {
     let before = code.split_at(place).0;
     let header = before.rsplit(['{', '}', ';']).next().unwrap_or_default();
@@ -71,19 +72,19 @@ fn components_are_not_in_a_circle(workspace: &Workspace) -> Vec<Breach> {
     let breach = |circle: Vec<&str>| Breach {
         path: SOURCES.trim_end_matches('/').into(),
         what: format!("components import each other: {}", circle.join(" -> ")),
-        lint: "no circle between components",
+        lint: "no cycle between components",
     };
     circles.into_iter().map(breach).collect()
 }
 
-/// The folder or file directly below `src/` that a file belongs to.
+/// Returns a file's component: the name of its top-level directory or file under `src/`.
 fn component(file: &File) -> Option<&str> {
     let path = file.path.strip_prefix(SOURCES)?;
     let name = path.split('/').next()?.trim_end_matches(".rs");
     (!ROOTS.contains(&name)).then_some(name)
 }
 
-/// The first names of all paths that begin with `crate::`, those in `crate::{a::X, b}` included.
+/// Returns the first segment after `crate::` of every path in the code, including groups such as `crate::{a::X, b}`.
 fn paths(code: &str) -> BTreeSet<&str> {
     let mut found = BTreeSet::new();
     for place in words(code, "crate") {
@@ -96,7 +97,7 @@ fn paths(code: &str) -> BTreeSet<&str> {
     found
 }
 
-/// The first name of each path in a group, whose opening brace is left out.
+/// Returns the first segment of each path in a `use` group. `group` starts after the opening brace.
 fn first_names(group: &str) -> Vec<&str> {
     let (mut depth, mut begin, mut found) = (0_u32, 0, Vec::new());
     for (place, c) in group.char_indices() {
@@ -117,7 +118,7 @@ fn first_names(group: &str) -> Vec<&str> {
     found
 }
 
-/// The shortest way from a component back to itself, with its name at both ends.
+/// Returns the shortest import cycle through the component `start`. The list begins and ends with `start`.
 fn shortest_circle<'a>(uses: &Uses<'a>, start: &'a str) -> Option<Vec<&'a str>> {
     let mut seen = BTreeSet::new();
     let mut ways = VecDeque::from([vec![start]]);

@@ -1,6 +1,6 @@
-//! Rust source with its comments and literals blanked, so that a word is code and nothing else.
+//! Blanks out the comments and literals in Rust source, so that lints match only words in code.
 
-/// The same text, line by line as long, with spaces for comments, strings and characters.
+/// Returns the text with comments, strings and character literals replaced by spaces. Line breaks are preserved.
 pub(crate) fn code_only(text: &str) -> String {
     let mut code = String::with_capacity(text.len());
     let mut rest = text;
@@ -16,13 +16,13 @@ pub(crate) fn code_only(text: &str) -> String {
     code
 }
 
-/// Returns the code of a text that contains one of these words anywhere, and an empty text for all others. Most files contain
-/// none, and finding a word is much quicker.
+/// Returns [`code_only`] of the text if the text contains any of `words`, and an empty string otherwise. This saves time,
+/// because most files contain none of the words and the search is much faster than the blanking.
 pub(crate) fn code_with(words: &[&str], text: &str) -> String {
     if words.iter().any(|word| text.contains(word)) { code_only(text) } else { String::new() }
 }
 
-/// Byte places of `word` in `text` where it stands alone, not as a part of a longer name.
+/// Returns the byte offsets at which `word` occurs in `text` as a whole word, not as part of a longer name.
 pub(crate) fn words<'a>(text: &'a str, word: &'a str) -> impl Iterator<Item = usize> + 'a {
     text.match_indices(word).map(|(place, _)| place).filter(move |&place| {
         let (before, from) = text.split_at(place);
@@ -31,7 +31,7 @@ pub(crate) fn words<'a>(text: &'a str, word: &'a str) -> impl Iterator<Item = us
     })
 }
 
-/// The line of a byte place, counted from 1.
+/// Returns the line number of a byte offset, starting at 1.
 pub(crate) fn line_of(text: &str, place: usize) -> usize {
     text.bytes().take(place).filter(|&byte| byte == b'\n').count() + 1
 }
@@ -40,7 +40,7 @@ fn is_name(c: char) -> bool {
     c.is_alphanumeric() || c == '_'
 }
 
-/// Length of the comment or literal that `rest` begins with.
+/// Returns the length of the comment or literal at the start of `rest`, if there is one.
 fn silent_prefix(rest: &str) -> Option<usize> {
     line_comment(rest)
         .or_else(|| block_comment(rest))
@@ -53,7 +53,8 @@ fn line_comment(rest: &str) -> Option<usize> {
     rest.starts_with("//").then(|| rest.find('\n').unwrap_or(rest.len()))
 }
 
-/// Block comments nest; an open one reaches to the end.
+/// Returns the length of the block comment at the start of `rest`. Block comments nest, and an unclosed one extends to the end
+/// of the text.
 fn block_comment(rest: &str) -> Option<usize> {
     let inner = rest.strip_prefix("/*")?;
     let mut depth = 1_u32;
@@ -72,7 +73,7 @@ fn block_comment(rest: &str) -> Option<usize> {
     Some(rest.len())
 }
 
-/// `r"…"`, `r#"…"#`; the `b` or `c` before it stays as code.
+/// Returns the length of the raw string, `r"…"` or `r#"…"#`, at the start of `rest`. A `b` or `c` prefix is treated as code.
 fn raw_string(rest: &str) -> Option<usize> {
     let after_r = rest.strip_prefix('r')?;
     let body = after_r.trim_start_matches('#');
@@ -96,7 +97,7 @@ fn string(rest: &str) -> Option<usize> {
     Some(rest.len())
 }
 
-/// `'x'` and `'\n'`, but no lifetime.
+/// Returns the length of the character literal, such as `'x'` or `'\n'`, at the start of `rest`. Returns `None` for a lifetime.
 fn character(rest: &str) -> Option<usize> {
     let mut inner = rest.strip_prefix('\'')?.chars();
     let first = inner.next()?;

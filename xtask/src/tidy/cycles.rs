@@ -1,7 +1,7 @@
 //! Lint against import cycles between the files of a crate.
 //!
-//! A file imports another if it names a path that leads into it. Re-exports are followed to the file that defines the item,
-//! except for names that the crate's root exports, which any file may use. Tests do not count.
+//! A file imports another file if it uses a path to an item in that file. Re-exports are followed to the file that defines the
+//! item. Names exported by the crate root are an exception: any file may use them. Test modules are ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,10 +11,11 @@ use super::workspace::{Breach, Lint, Workspace};
 pub(crate) const LINTS: &[Lint] = &[import_cycles_are_small];
 
 const CRATES: [&str; 2] = ["apps/tartan/src/", "core/decide/src/"];
-/// A module and its parts may need each other.
+/// Maximum number of files in an import cycle. Small cycles are allowed, because a module and its submodules may need each
+/// other.
 const MAX_FILES: usize = 3;
 
-/// The segments of a path. That of a module is relative to the crate's root.
+/// The segments of a Rust path. A module's path is relative to the crate root.
 type Path = Vec<String>;
 
 fn import_cycles_are_small(workspace: &Workspace) -> Vec<Breach> {
@@ -54,7 +55,7 @@ fn imports(modules: &BTreeMap<Path, String>) -> BTreeMap<String, BTreeSet<String
                     ["pub use ", "pub(crate) use ", "pub(super) use "].iter().any(|it| before.ends_with(it));
                 let paths = expand(&mut after.chars().peekable()).into_iter().filter(|path| path.len() > 1);
                 for path in paths.filter(|_| !before.ends_with("::")).map(|path| absolute(module, path)) {
-                    // Child modules can use a private import too.
+                    // Record private imports as exports too, because child modules can use them.
                     if let Some(name) = path.last().filter(|_| before.ends_with("use ")) {
                         exports
                             .insert([module.as_slice(), std::slice::from_ref(name)].concat(), path.clone());
@@ -76,7 +77,7 @@ fn imports(modules: &BTreeMap<Path, String>) -> BTreeMap<String, BTreeSet<String
     imports
 }
 
-/// Reads one path, or a tree such as `a::{b, c::d}`, and returns all its paths.
+/// Parses one path, or a `use` tree such as `a::{b, c::d}`, and returns all paths that it contains.
 fn expand(text: &mut std::iter::Peekable<std::str::Chars<'_>>) -> Vec<Path> {
     while text.next_if(|c| c.is_whitespace()).is_some() {}
     if text.next_if_eq(&'{').is_some() {
@@ -96,7 +97,7 @@ fn expand(text: &mut std::iter::Peekable<std::str::Chars<'_>>) -> Vec<Path> {
     rests.into_iter().map(|rest| [vec![name.clone()], rest].concat()).collect()
 }
 
-/// Resolves `crate`, `super` and `self` in a path that a module names.
+/// Resolves `crate`, `super` and `self` in a path that is used in `module`.
 fn absolute(module: &Path, path: Path) -> Path {
     path.into_iter().fold(module.clone(), |mut resolved, segment| {
         match segment.as_str() {
@@ -109,7 +110,7 @@ fn absolute(module: &Path, path: Path) -> Path {
     })
 }
 
-/// Returns the groups of modules that can all reach each other.
+/// Returns the import cycles: the groups of modules that all import each other, directly or indirectly.
 fn cycles(imports: &BTreeMap<String, BTreeSet<String>>) -> BTreeSet<BTreeSet<&str>> {
     let reachable = |start: &String| {
         let (mut seen, mut next) = (BTreeSet::new(), vec![start.clone()]);

@@ -1,8 +1,8 @@
-//! Lints for crates: which layer may depend on which, what core must never reach, and how crates are called.
+//! Lints for crates: the allowed dependencies between layers, the crates that `core/` must not depend on, and crate names.
 
 use super::workspace::{Breach, Layer, Lint, Package, Through, Workspace};
 
-/// Every lint of this file.
+/// All lints in this file.
 pub(crate) const LINTS: &[Lint] = &[
     every_crate_is_in_a_layer,
     crates_are_named_like_their_folder,
@@ -14,7 +14,7 @@ pub(crate) const LINTS: &[Lint] = &[
     the_plugin_has_no_async_runtime,
 ];
 
-/// Crates that do I/O, tell time or run tasks.
+/// Crates that perform I/O, read the clock or run tasks. Crates in `core/` must not depend on them.
 const OUTSIDE: [&str; 12] = [
     "tokio",
     "mio",
@@ -30,7 +30,7 @@ const OUTSIDE: [&str; 12] = [
     "libbpf-sys",
 ];
 
-/// What a program that is started once for every pod must not carry.
+/// Async runtimes and crates that need one. The CNI plugin must not depend on them, because it is started once for every pod.
 const RUNTIMES: [&str; 12] = [
     "tokio",
     "mio",
@@ -71,7 +71,7 @@ fn expected_name(package: &Package, workspace: &Workspace) -> Option<String> {
     let is_engine = |(_, other): (usize, &Package)| is(other, Layer::Core, folder);
     match package.layer()? {
         Layer::Apps | Layer::Xtask => Some(folder.to_owned()),
-        // The sockets of an engine in core/ have its name.
+        // An I/O crate can have the same directory name as its protocol engine in core/, so its name gets the prefix `io-`.
         Layer::Io if workspace.members().any(is_engine) => Some(format!("tartan-io-{folder}")),
         Layer::Core | Layer::Io | Layer::Lab => Some(format!("tartan-{folder}")),
     }
@@ -79,7 +79,7 @@ fn expected_name(package: &Package, workspace: &Workspace) -> Option<String> {
 
 fn layers_only_depend_downwards(workspace: &Workspace) -> Vec<Breach> {
     let up = |(from, to): &(&Package, &Package)| match (from.layer(), to.layer()) {
-        // The lab has a lint of its own.
+        // Dependencies on lab/ are checked by a separate lint.
         (Some(Layer::Lab), Some(to)) => to == Layer::Xtask,
         (Some(_), Some(Layer::Lab)) => false,
         (Some(from), Some(to)) => to > from,
@@ -124,7 +124,7 @@ fn the_plugin_has_no_async_runtime(workspace: &Workspace) -> Vec<Breach> {
     )
 }
 
-/// Reports crates that reach what they must not, however deep.
+/// Reports each crate that matches `from` and depends on a `forbidden` crate, directly or indirectly.
 fn reaching(
     workspace: &Workspace,
     from: impl Fn(&Package) -> bool,

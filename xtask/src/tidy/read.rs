@@ -1,4 +1,4 @@
-//! Reading the workspace: the graph from cargo, the files from git.
+//! Reads the workspace: the dependency graph from cargo, and the list of files from git.
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::Path;
@@ -9,14 +9,14 @@ use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, PackageId, Resol
 use super::workspace::{Edge, File, Package, Workspace};
 use crate::{machine, run};
 
-/// The workspace as it lies on disk, resolved for this machine's platform.
+/// Reads the workspace from disk, with dependencies resolved for this machine's platform.
 ///
 /// # Errors
-/// When cargo, rustc or git fail, or a file cannot be read.
+/// Fails if cargo, rustc or git fails, or if a file cannot be read.
 pub(crate) fn workspace(root: &Path) -> Result<Workspace> {
     let metadata = metadata(root)?;
     let places = metadata.packages.iter().enumerate().map(|(place, package)| (&package.id, place)).collect();
-    let resolve = metadata.resolve.as_ref().context("cargo metadata answered without a graph")?;
+    let resolve = metadata.resolve.as_ref().context("cargo metadata returned no dependency graph")?;
     Ok(Workspace { packages: packages(&metadata), edges: edges(resolve, &places), files: files(root)? })
 }
 
@@ -47,7 +47,7 @@ fn packages(metadata: &Metadata) -> Vec<Package> {
         .collect()
 }
 
-/// A package that is needed both to build and by tests is needed to build.
+/// Returns the edges of the dependency graph. A dependency that is both a normal and a dev-dependency counts as normal.
 fn edges(resolve: &Resolve, places: &BTreeMap<&PackageId, usize>) -> Vec<Edge> {
     let of_node = |node: &cargo_metadata::Node| {
         let from = places.get(&node.id).copied();
@@ -60,7 +60,8 @@ fn edges(resolve: &Resolve, places: &BTreeMap<&PackageId, usize>) -> Vec<Edge> {
     resolve.nodes.iter().flat_map(of_node).collect()
 }
 
-/// Files that git keeps or would keep; in an unpacked archive, every file but what a build left.
+/// Reads the files that git tracks, and untracked files that are not ignored. Outside a git checkout, reads all files except
+/// those in `target` directories.
 fn files(root: &Path) -> Result<Vec<File>> {
     let paths = if root.join(".git").exists() { known_to_git(root)? } else { below(root, root)? };
     paths.iter().map(|path| file(root, path)).collect()
@@ -68,7 +69,7 @@ fn files(root: &Path) -> Result<Vec<File>> {
 
 fn known_to_git(root: &Path) -> Result<Vec<String>> {
     let mut command = machine::git(root, &["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
-    let list = run::captured(&mut command).context("tidy asks git which files belong to the project")?;
+    let list = run::captured(&mut command).context("cannot list the project's files with git")?;
     let paths = list.split('\0').filter(|path| !path.is_empty() && is_file(&root.join(path)));
     Ok(paths.map(str::to_owned).collect())
 }
@@ -86,7 +87,7 @@ fn below(root: &Path, folder: &Path) -> Result<Vec<String>> {
     Ok(paths)
 }
 
-/// A file that was deleted but is still in git's index is none, nor is a link.
+/// Returns true for a regular file. This excludes symbolic links, and deleted files that are still in git's index.
 fn is_file(path: &Path) -> bool {
     path.symlink_metadata().is_ok_and(|metadata| metadata.is_file())
 }

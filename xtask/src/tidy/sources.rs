@@ -1,9 +1,10 @@
-//! Lints for files: where unsafe code may be, shared lint settings, unfinished work, and the numbers of decisions.
+//! Lints for files: the location of unsafe code, shared lint settings, markers of unfinished work, and the numbering of
+//! decision records.
 
 use super::code::{code_with, line_of, words};
 use super::workspace::{Breach, File, Lint, Workspace};
 
-/// Every lint of this file.
+/// All lints in this file.
 pub(crate) const LINTS: &[Lint] = &[
     unsafe_code_stands_in_sys,
     crates_take_the_lints_of_the_workspace,
@@ -11,7 +12,7 @@ pub(crate) const LINTS: &[Lint] = &[
     decisions_are_numbered_without_gap,
 ];
 
-// Written in two parts, so that this file passes its own lints.
+// Each word is split in two, so that this file passes its own lint.
 const LEFTOVER_WORDS: [&str; 2] = [concat!("TO", "DO"), concat!("FIX", "ME")];
 
 fn unsafe_code_stands_in_sys(workspace: &Workspace) -> Vec<Breach> {
@@ -32,7 +33,7 @@ fn crates_take_the_lints_of_the_workspace(workspace: &Workspace) -> Vec<Breach> 
 
 fn nothing_is_left_to_do(workspace: &Workspace) -> Vec<Breach> {
     let in_file =
-        |file: &File| at_lines(file, leftovers(&file.text), "something left to do", "nothing half done");
+        |file: &File| at_lines(file, leftovers(&file.text), "marker of unfinished work", "no unfinished work");
     rust(workspace).flat_map(in_file).collect()
 }
 
@@ -58,13 +59,14 @@ fn rust(workspace: &Workspace) -> impl Iterator<Item = &File> {
     workspace.files.iter().filter(|file| file.path.ends_with(".rs"))
 }
 
-/// `io/FOLDER/src/sys.rs` and no other.
+/// Returns true if the path has the form `io/FOLDER/src/sys.rs`.
 fn is_sys(path: &str) -> bool {
     let folder = path.strip_prefix("io/").and_then(|path| path.strip_suffix("/src/sys.rs"));
     folder.is_some_and(|folder| !folder.contains('/'))
 }
 
-/// A section of two lines needs no TOML parser; cargo itself refuses what is malformed.
+/// Returns true if the manifest has `workspace = true` in its `[lints]` section. This simple check needs no TOML parser,
+/// because cargo rejects malformed manifests.
 fn takes_lints(manifest: &str) -> bool {
     let mut section = "";
     for line in manifest.lines().map(str::trim) {
@@ -81,7 +83,7 @@ fn leftovers(text: &str) -> Vec<usize> {
     LEFTOVER_WORDS.iter().flat_map(|word| words(text, word).map(|place| line_of(text, place))).collect()
 }
 
-/// The number of `NNNN-title.md`.
+/// Parses the number from a file name of the form `NNNN-title.md`.
 fn number_of(name: &str) -> Option<u32> {
     let (number, title) = name.strip_suffix(".md")?.split_once('-')?;
     (number.len() == 4 && !title.is_empty()).then(|| number.parse().ok()).flatten()

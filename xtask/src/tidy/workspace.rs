@@ -1,9 +1,9 @@
-//! The workspace as a value: packages, who depends on whom, and the text of every file.
+//! An in-memory model of the workspace: its packages, their dependencies, and the text of every file.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
-/// What every lint checks.
+/// The input of every lint: the dependency graph and the files.
 #[derive(Debug, Default)]
 pub(crate) struct Workspace {
     pub(crate) packages: Vec<Package>,
@@ -11,32 +11,32 @@ pub(crate) struct Workspace {
     pub(crate) files: Vec<File>,
 }
 
-/// A package of the resolved graph, ours or from outside.
+/// A package in the resolved dependency graph: a workspace member or an external crate.
 #[derive(Debug)]
 pub(crate) struct Package {
     pub(crate) name: String,
-    /// Folder below the root (`core/model`) of a workspace member; none for packages from outside.
+    /// The directory of a workspace member, relative to the root, such as `core/model`. `None` for an external crate.
     pub(crate) folder: Option<String>,
 }
 
-/// `from` depends on `to`; both are places in [`Workspace::packages`].
+/// A dependency of the package `from` on the package `to`. Both are indexes into [`Workspace::packages`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Edge {
     pub(crate) from: usize,
     pub(crate) to: usize,
-    /// Only tests and examples need it.
+    /// True for a dev-dependency, which only tests and examples need.
     pub(crate) dev: bool,
 }
 
-/// A file that git keeps or would keep.
+/// A project file: either tracked by git, or untracked and not ignored.
 #[derive(Debug)]
 pub(crate) struct File {
-    /// Below the root, with `/`.
+    /// The path relative to the workspace root, with `/` as the separator.
     pub(crate) path: String,
     pub(crate) text: String,
 }
 
-/// A violation of a lint: where, what, and which lint.
+/// A lint violation: its location, its description, and the name of the lint.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Breach {
     pub(crate) path: String,
@@ -44,10 +44,10 @@ pub(crate) struct Breach {
     pub(crate) lint: &'static str,
 }
 
-/// A lint returns every violation that it finds.
+/// A lint: a function that returns all violations that it finds.
 pub(crate) type Lint = fn(&Workspace) -> Vec<Breach>;
 
-/// The first folder of a crate's path.
+/// A crate's architectural layer, given by the first directory of its path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Layer {
     Core,
@@ -57,12 +57,12 @@ pub(crate) enum Layer {
     Xtask,
 }
 
-/// Which dependencies count when we ask what a crate reaches.
+/// The kinds of dependencies to follow when searching the dependency graph.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Through {
-    /// What it is built with.
+    /// Only the dependencies that are needed to build the crate.
     Build,
-    /// Also what its own tests are built with.
+    /// The dependencies that are needed to build the crate, plus its own dev-dependencies.
     BuildAndOwnTests,
 }
 
@@ -73,7 +73,7 @@ impl fmt::Display for Breach {
 }
 
 impl Package {
-    /// The layer that its folder is in, if there is one.
+    /// Returns the layer that contains the package's directory, if any.
     pub(crate) fn layer(&self) -> Option<Layer> {
         let folder = self.folder.as_deref()?;
         match folder.split_once('/').map_or((folder, ""), |parts| parts) {
@@ -86,24 +86,24 @@ impl Package {
         }
     }
 
-    /// The last folder of its path.
+    /// Returns the last component of the package's directory.
     pub(crate) fn folder_name(&self) -> Option<&str> {
         self.folder.as_deref().and_then(|folder| folder.rsplit('/').next())
     }
 
-    /// Where a person finds it.
+    /// Returns the path of the package's Cargo.toml for messages, or the name of an external crate.
     pub(crate) fn manifest(&self) -> String {
         self.folder.as_ref().map_or_else(|| self.name.clone(), |folder| format!("{folder}/Cargo.toml"))
     }
 }
 
 impl Workspace {
-    /// Our own crates and their places.
+    /// Returns the workspace members with their indexes in `packages`.
     pub(crate) fn members(&self) -> impl Iterator<Item = (usize, &Package)> {
         self.packages.iter().enumerate().filter(|(_, package)| package.folder.is_some())
     }
 
-    /// Direct dependencies between our own crates, those of tests included.
+    /// Returns the direct dependencies between workspace members, including dev-dependencies.
     pub(crate) fn own_edges(&self) -> impl Iterator<Item = (&Package, &Package)> {
         let pairs = self
             .edges
@@ -112,7 +112,7 @@ impl Workspace {
         pairs.filter(|(from, to)| from.folder.is_some() && to.folder.is_some())
     }
 
-    /// Everything that `start` reaches, each with the shortest chain of names to it.
+    /// Returns all direct and indirect dependencies of `start`, each with the shortest chain of package names that leads to it.
     pub(crate) fn reached(&self, start: usize, through: Through) -> Vec<(&Package, String)> {
         let came_from = self.breadth_first(start, through);
         let others = came_from.keys().filter(|&&place| place != start);
@@ -149,7 +149,8 @@ fn is_one_folder(path: &str) -> bool {
 
 #[cfg(test)]
 impl Workspace {
-    /// A graph for tests: `core/model` is ours, `tokio` is from outside; `a -> b` depends, `a ~> b` only in tests.
+    /// Builds a dependency graph for tests. A path such as `core/model` is a workspace member, and a name such as `tokio` is an
+    /// external crate. `a -> b` is a dependency, and `a ~> b` is a dev-dependency.
     pub(crate) fn drawn(lines: &[&str]) -> Self {
         let mut workspace = Self::default();
         for line in lines {
@@ -162,7 +163,7 @@ impl Workspace {
         workspace
     }
 
-    /// Only files, for tests.
+    /// Builds a workspace for tests that has the given files and no packages.
     pub(crate) fn of_files(files: &[(&str, &str)]) -> Self {
         let file = |(path, text): &(&str, &str)| File { path: (*path).to_owned(), text: (*text).to_owned() };
         Self { files: files.iter().map(file).collect(), ..Self::default() }

@@ -1,4 +1,4 @@
-//! A node of a mesh with the part of its agent that the mesh deals with: it adds pods, and remembers where they are.
+//! A simulated mesh node, including the part of the agent that talks to the mesh: it adds pods and tracks their ring numbers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -10,56 +10,57 @@ use tartan_model::NodeId;
 
 use super::disk::Disk;
 
-/// The clocks of all nodes are after this, in milliseconds since 1970.
+/// Start time of the nodes' wall clocks, in milliseconds since 1970.
 const EPOCH_MS: u64 = 1_800_000_000_000;
-/// The key of a block's record, before its number.
+/// Key prefix of block records. The block's ring number follows.
 const BLOCK: &str = "block/pods/";
 
-/// Something that a node's mesh has reported.
+/// An event that the mesh has reported to its node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Happening {
-    /// An input was answered.
+    /// The answer to the input with this ticket.
     Answered(u64, Result<Answer, Refusal>),
     /// Another machine has the node's name.
     NameTaken,
-    /// Another node wants an address of this one.
+    /// Another node asks to borrow one of this node's addresses.
     LoanAsked(u64),
-    /// An address is the node's own again.
+    /// A lent address was returned to this node.
     LoanEnded(IpAddr),
 }
 
-/// A node.
+/// A simulated node: its gossip state, disk, clock and pods.
 pub struct MeshNode {
-    /// Which node it is.
+    /// The node's identity.
     pub own: Own,
-    /// Where it takes messages.
+    /// The address on which the node receives messages.
     pub address: SocketAddr,
-    /// Its mesh; None while no agent runs.
+    /// The node's gossip state. `None` while the agent is not running.
     pub mesh: Option<Mesh>,
-    /// What was reported.
+    /// All events that the mesh has reported, oldest first.
     pub happenings: Vec<Happening>,
-    /// The numbers in which it has pods, and whether those numbers are its own.
+    /// The ring numbers in whose blocks the node has pods. The value is true if the node owns that number.
     pub pods: BTreeMap<u16, bool>,
-    /// Numbers in which its pods may meet those of others, as it was forgotten while they ran.
+    /// Ring numbers in which duplicate addresses are tolerated, because the node was forgotten while its pods there kept
+    /// running.
     pub excused: BTreeSet<u16>,
-    /// When it was forgotten, by its clock, until it is a member again.
+    /// The time at which the node was forgotten, by its own clock. Cleared when the node is a member again.
     pub forgotten_ms: Option<u64>,
-    /// How far its clock is ahead.
+    /// How far the node's wall clock is ahead of the simulation's clock.
     skew_ms: u64,
     disk: Disk,
-    /// The disk as it was once.
+    /// An earlier copy of the disk.
     backup: Option<Disk>,
-    /// The machine was switched off since an agent ran last.
+    /// True if the machine has lost power since the agent last ran.
     was_off: bool,
-    /// The agent is killed after so many more outputs.
+    /// If set, the agent is killed after this many further outputs.
     pub(super) fuse: Option<usize>,
-    /// Claims that were not answered.
+    /// Tickets of the claims that have not been answered yet.
     claims: BTreeSet<u64>,
     pub(super) scheduled: Option<Duration>,
     pub(super) contacts: Vec<SocketAddr>,
 }
 
-/// The address that a pod has in a number.
+/// Returns the address of the simulated pod in the block of a ring number.
 fn pod_address(number: u16) -> IpAddr {
     let [high, low] = number.to_be_bytes();
     Ipv4Addr::new(10, 32 | high, low, 2).into()
@@ -87,7 +88,7 @@ impl MeshNode {
     }
 
     pub(super) fn now(&self, moment: Duration) -> Now {
-        let ms = u64::try_from(moment.as_millis()).expect("a short time");
+        let ms = u64::try_from(moment.as_millis()).expect("the time fits in u64");
         Now { moment, wall_ms: EPOCH_MS + self.skew_ms + ms }
     }
 
@@ -95,17 +96,17 @@ impl MeshNode {
         self.skew_ms += days * 24 * 3600 * 1000;
     }
 
-    /// The mesh of a node that runs.
+    /// Returns the node's gossip state. Panics if the agent is not running.
     pub fn mesh(&self) -> &Mesh {
         self.mesh.as_ref().expect("the agent runs")
     }
 
-    /// Whether its agent runs, and is a member.
+    /// True if the agent is running and is a member of the mesh.
     pub fn is_member(&self) -> bool {
         self.mesh.as_ref().is_some_and(|mesh| mesh.status().is_member)
     }
 
-    /// Starts the agent; `start` is for a node without any state.
+    /// Starts the agent. `start` is used only if the disk is empty; otherwise the agent resumes from the disk.
     pub(super) fn start(&mut self, start: Start, seed: u64, moment: Duration) -> Vec<Output> {
         let is_same_boot = !mem::take(&mut self.was_off);
         let start = if self.disk.is_empty() {
@@ -115,10 +116,10 @@ impl MeshNode {
         };
         let mut bytes = [0; 32];
         bytes.iter_mut().zip(seed.to_le_bytes()).for_each(|(byte, seed)| *byte = seed);
-        let mesh = Mesh::new(self.own.clone(), start, bytes, self.now(moment)).expect("the disk is whole");
+        let mesh = Mesh::new(self.own.clone(), start, bytes, self.now(moment)).expect("the saved state is valid");
         let mesh = self.mesh.insert(mesh);
         let mut outputs = mesh.take_outputs();
-        // Until the mesh says that a number is this node's, it may be another's.
+        // Until the mesh confirms that this node owns a number, it may belong to another node.
         self.pods.values_mut().for_each(|is_own| *is_own = false);
         self.claims.clear();
         outputs.extend(self.call(Input::Addresses(vec![self.address]), moment));
@@ -126,13 +127,13 @@ impl MeshNode {
         outputs
     }
 
-    /// Kills the agent; the machine and its pods go on.
+    /// Kills the agent. The machine and its pods keep running.
     pub(super) fn kill(&mut self) {
         self.mesh = None;
         self.fuse = None;
     }
 
-    /// Switches the machine off: its pods are gone, and what was not written for good.
+    /// Switches the machine off. Its pods and all non-durable disk writes are lost.
     pub(super) fn lose_power(&mut self) {
         self.kill();
         self.disk.lose_power();
@@ -141,12 +142,12 @@ impl MeshNode {
         self.excused.clear();
     }
 
-    /// Keeps a copy of the disk.
+    /// Saves a backup of the disk.
     pub(super) fn back_up(&mut self) {
         self.backup = Some(self.disk.clone());
     }
 
-    /// Switches the machine off, and puts the copy back if there is one.
+    /// Switches the machine off, and restores the disk from the backup if there is one.
     pub(super) fn restore(&mut self) {
         self.lose_power();
         if let Some(backup) = self.backup.take() {
@@ -154,14 +155,14 @@ impl MeshNode {
         }
     }
 
-    /// Loses everything that the node knows; pods go on.
+    /// Kills the agent, wipes the disk and sets the node ID to `node`. Pods keep running.
     pub(super) fn lose_disk(&mut self, node: NodeId) {
         self.kill();
         self.disk = Disk::default();
         self.own.node = node;
     }
 
-    /// Gives the mesh something, and returns what it wants done.
+    /// Passes an input to the mesh, and returns the resulting outputs.
     pub(super) fn call(&mut self, input: Input, moment: Duration) -> Vec<Output> {
         let now = self.now(moment);
         let Some(mesh) = &mut self.mesh else { return Vec::new() };
@@ -176,18 +177,20 @@ impl MeshNode {
         mesh.take_outputs()
     }
 
-    /// Asks for a number; for this one if the node has pods there.
+    /// Records a pending claim for a ring number, and returns its input. `wanted` is a number in which the node already has
+    /// pods, if any.
     pub(super) fn claim(&mut self, ticket: u64, wanted: u16) -> Input {
         self.claims.insert(ticket);
         Input::Claim { ticket, wanted, below: tartan_gossip::NUMBERS }
     }
 
-    /// How many claims wait.
+    /// Returns the number of unanswered claims.
     pub fn waiting(&self) -> usize {
         self.claims.len()
     }
 
-    /// Does what the mesh wants, but for messages, which it returns. Further inputs that follow come last.
+    /// Handles one output of the mesh. Returns the message to send, if the output is one, and any follow-up inputs for the
+    /// mesh.
     pub(super) fn carry_out(
         &mut self,
         output: Output,
@@ -207,7 +210,7 @@ impl MeshNode {
             Output::Synced => {
                 let (key, value) = (format!("node/{}", self.own.node), self.own.name.to_string());
                 inputs.push(Input::Put { key, value: Some(value.into_bytes()) });
-                // An agent that was killed may not have said that it uses a number.
+                // A killed agent may not have announced the numbers that it uses, so claim them again.
                 let lost: Vec<u16> =
                     self.pods.iter().filter(|(_, is_own)| !**is_own).map(|(number, _)| *number).collect();
                 inputs.push(self.guests());
@@ -224,7 +227,7 @@ impl MeshNode {
                 }
                 self.happenings.push(Happening::Answered(ticket, answer));
             }
-            // The simulated network has no NAT, so these only follow a change of address.
+            // The simulated network has no NAT, so these outputs occur only after an address change.
             Output::Offer(..) | Output::Fetch(..) | Output::Seen(_) => {}
             Output::NameTaken(_) => self.happenings.push(Happening::NameTaken),
             Output::LoanAsked { loan, .. } => self.happenings.push(Happening::LoanAsked(loan)),
@@ -239,7 +242,8 @@ impl MeshNode {
         Input::Guests(others.map(|(number, _)| (*number, pod_address(*number))).collect())
     }
 
-    /// Notes whether the node knows that it was forgotten. Pods that ran then may meet those of others.
+    /// Detects that a forgotten node has rejoined. Its pods in other nodes' blocks may have duplicate addresses, so those
+    /// numbers are added to `excused`.
     pub(super) fn note_forgetting(&mut self) {
         let Some(forgotten_ms) = self.forgotten_ms else { return };
         let Some(mesh) = &self.mesh else { return };

@@ -1,4 +1,4 @@
-//! Objects and deletions in a mesh whose nodes are apart for more than a week.
+//! Tests of objects and deletions in a mesh whose nodes are partitioned or offline for more than a week.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use tartan_sim::MeshSimulation;
 use crate::mesh::{codes, mesh, put, value};
 
 const SECOND: Duration = Duration::from_secs(1);
-/// Long enough for a node to clean up once, and to note that all members are alive.
+/// Long enough for a node to run its periodic cleanup once, and to record that all members are alive.
 const CLEANING: Duration = Duration::from_secs(750);
 
 fn a_week_passes(mesh: &mut MeshSimulation) {
@@ -47,7 +47,8 @@ fn what_either_side_did_during_a_long_partition_holds_afterwards() {
     }
 }
 
-/// The others keep no deletions for a node that they have forgotten.
+/// Nodes keep no deletion records for a forgotten node. When that node returns, it removes its stale objects and reports their
+/// names.
 #[test]
 fn a_node_names_the_objects_that_it_removes_after_a_long_absence() {
     let mut mesh = mesh(3, 1);

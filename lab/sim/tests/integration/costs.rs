@@ -1,4 +1,4 @@
-//! What a mesh costs each of its nodes, and how soon it has taken in one more.
+//! Measures the gossip traffic per node, and the time that a new node takes to join a mesh.
 
 use std::time::Duration;
 
@@ -6,11 +6,11 @@ use tartan_sim::{MeshNode, MeshSimulation};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A mesh of so many nodes.
+/// The measurements for a mesh of one size.
 pub(crate) struct Cost {
-    /// How many bytes each node sends a second while nothing happens.
+    /// Bytes per second that each node sends while the mesh is idle.
     pub(crate) bytes: usize,
-    /// How long it takes until all nodes know a newcomer, and it knows all of them and has a part of the address range.
+    /// Time until all nodes know a new node, and the new node knows all of them and owns a part of the address range.
     pub(crate) joining: Duration,
 }
 
@@ -35,12 +35,12 @@ impl Cost {
             let (newcomer, has_heard) = (&mesh.nodes[newcomer], |node: &MeshNode| knows(node, &key, 1));
             newcomer.waiting() == 0 && knows(newcomer, "node/", nodes + 1) && mesh.nodes.iter().all(has_heard)
         };
-        let joining = mesh.wait(20 * SECOND, is_one).expect("all hear of it");
+        let joining = mesh.wait(20 * SECOND, is_one).expect("all nodes know the new node");
         Cost { bytes, joining }
     }
 }
 
-/// Whether a node has so many records whose keys begin with a prefix.
+/// True if the node has exactly `records` records whose keys start with `prefix`.
 fn knows(node: &MeshNode, prefix: &str, records: usize) -> bool {
     node.mesh().records(prefix).count() == records
 }
@@ -49,7 +49,7 @@ fn knows(node: &MeshNode, prefix: &str, records: usize) -> bool {
 #[ignore = "minutes: cargo xtask soak"]
 fn meshes_of_ten_to_a_thousand_nodes() {
     let costs = [10, 100, 1000].map(|nodes| (nodes, Cost::of(nodes)));
-    // Bytes may grow like the logarithm of the nodes.
+    // Traffic per node may grow with the logarithm of the node count.
     let most = |logarithm: usize| logarithm * costs[0].1.bytes;
     for (logarithm, (nodes, Cost { bytes, joining })) in (1..).zip(&costs) {
         let (most, joining) = (most(logarithm), joining.as_secs_f64());

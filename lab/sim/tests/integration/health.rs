@@ -1,4 +1,4 @@
-//! What publishing health costs the store. `TARTAN_HEALTH_AGENTS` sets the size of the larger cluster.
+//! Tests of how many store writes health reporting causes. `TARTAN_HEALTH_AGENTS` sets the size of the larger cluster.
 
 use std::env;
 

@@ -1,4 +1,4 @@
-//! Many nodes in one process.
+//! Integration tests that simulate many nodes in one process.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -1,4 +1,4 @@
-//! Hundreds of agents on one cluster.
+//! Tests with hundreds of simulated agents in one cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ use tartan_sim::{Simulation, TestAgent, Traffic};
 use tartan_store::EntryKey;
 
 const SEED: u64 = 7;
-/// 512 blocks: agents that choose at the same time meet now and then.
+/// A network with 512 blocks, so that agents that choose a block at the same time sometimes collide.
 const NETWORK: &str = "{apiVersion: tartan.dev/v1alpha1, kind: ClusterNetwork, metadata: {name: default}, \
     spec: {pools: [{cidr: 10.64.0.0/15, blockSize: 24}]}}";
 
@@ -21,7 +21,7 @@ fn start(count: u16) -> Simulation {
     simulation
 }
 
-/// The blocks that a node has a route to by some link.
+/// Returns the destinations of the node's routes that have an outgoing link.
 fn reached(rows: &Rows) -> BTreeSet<Cidr> {
     let routes = rows.iter().filter_map(|row| match row {
         Row::Route(route) if route.links().next().is_some() => Some(route.dst),
@@ -30,7 +30,7 @@ fn reached(rows: &Rows) -> BTreeSet<Cidr> {
     routes.collect()
 }
 
-/// Whether every running agent's kernel leads to the blocks of all nodes in the cluster.
+/// Asserts that each node has one block, and that every running agent's kernel has routes to the blocks of all nodes.
 #[track_caller]
 fn assert_all_reach_all(simulation: &Simulation) {
     let cluster = &simulation.cluster;
@@ -50,12 +50,12 @@ fn add_everywhere(simulation: &mut Simulation, pod: &str) -> Vec<IpAddr> {
     answers.into_iter().map(|added| added.ok().ips[0].address.address()).collect()
 }
 
-/// A barrier costs one event and one answer for each agent, however many there are.
+/// Returns the expected store traffic of a barrier: one event and one command per agent, at any cluster size.
 fn cost_of_barrier(agents: usize) -> Traffic {
     Traffic { events: agents, commands: agents }
 }
 
-/// Has all agents answer a barrier, and returns what that cost.
+/// Runs a barrier until all agents have acknowledged it, and returns the store traffic that this caused.
 fn barrier(simulation: &mut Simulation) -> Traffic {
     let before = simulation.cluster.traffic();
     let barrier = simulation.cluster.begin_barrier();
@@ -72,7 +72,7 @@ fn two_hundred_nodes_reach_each_other_through_an_outage_and_a_departure() {
     let mut simulation = start(200);
     let mut addresses = add_everywhere(&mut simulation, "web");
     addresses.extend(add_everywhere(&mut simulation, "db"));
-    assert_eq!(addresses.iter().collect::<BTreeSet<_>>().len(), 400, "no address is given twice");
+    assert_eq!(addresses.iter().collect::<BTreeSet<_>>().len(), 400, "all addresses are unique");
     assert_all_reach_all(&simulation);
     assert_eq!(barrier(&mut simulation), cost_of_barrier(200));
 

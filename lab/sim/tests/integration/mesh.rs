@@ -1,4 +1,5 @@
-//! The mesh of many nodes: no address is given twice, whatever happens, and what it costs does not grow with its size.
+//! Tests of the gossip mesh with many nodes: no fault causes a duplicate address, and the cost per node stays low as the mesh
+//! grows.
 
 use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,21 +13,21 @@ use tartan_sim::{Happening, MeshNode, MeshSimulation};
 use crate::costs::Cost;
 
 const SECOND: Duration = Duration::from_secs(1);
-/// How often the mesh is divided in a run, and how many nodes it has at most.
+/// Number of network partitions in each randomized run.
 const PARTITIONS: usize = 10;
 const MAX_NODES: usize = 7;
 
-/// How many runs there are: more of them with `TARTAN_MESH_RUNS=1000`, which divides meshes 10,000 times.
+/// Returns the number of randomized runs. `TARTAN_MESH_RUNS=1000` raises it, for a total of 10,000 partitions.
 fn runs() -> u64 {
     std::env::var("TARTAN_MESH_RUNS").map_or(100, |runs| runs.parse().unwrap())
 }
 
-/// How many nodes a large mesh has: more of them with `TARTAN_MESH_NODES=1000`.
+/// Returns the number of nodes in a large mesh. Set `TARTAN_MESH_NODES=1000` for a larger one.
 fn many() -> usize {
     std::env::var("TARTAN_MESH_NODES").map_or(200, |nodes| nodes.parse().unwrap())
 }
 
-/// Runs all seeds on all processors. `TARTAN_SEED=N` runs only that one.
+/// Calls `run` for each seed below `runs`, in parallel on all CPUs. `TARTAN_SEED=N` runs only seed N.
 fn for_each_seed(runs: u64, run: impl Fn(u64) + Sync) {
     if let Ok(seed) = std::env::var("TARTAN_SEED") {
         return run(seed.parse().expect("a number"));
@@ -48,7 +49,7 @@ fn for_each_seed(runs: u64, run: impl Fn(u64) + Sync) {
     });
 }
 
-/// A mesh of so many nodes that have pods, and know each other.
+/// Returns a mesh of `nodes` nodes that all have pods and know each other.
 pub(crate) fn mesh(nodes: usize, seed: u64) -> MeshSimulation {
     let mut mesh = MeshSimulation::found(seed);
     for _ in 1..nodes {
@@ -73,7 +74,7 @@ fn check(mesh: &MeshSimulation, seed: u64) {
     }
 }
 
-/// Something happens to a node, or is done there.
+/// Applies a random action to a random node: claim or release a number, kill the agent, cut the power, add a node, or restart.
 fn disturb(mesh: &mut MeshSimulation) {
     let node = mesh.random.below(mesh.nodes.len());
     let is_running = mesh.nodes[node].mesh.is_some();
@@ -93,7 +94,8 @@ fn disturb(mesh: &mut MeshSimulation) {
     }
 }
 
-/// The mesh loses what a node knew. That happens to one node at a time, when all others know of each other.
+/// Makes the mesh lose one node's state, by forgetting the node, wiping its disk or restoring a backup. It may take a backup
+/// instead. Only one node is affected at a time, after all others know each other.
 fn lose(mesh: &mut MeshSimulation) {
     let is_running = |mesh: &MeshSimulation, node: usize| mesh.nodes[node].mesh.is_some();
     let nodes = 0..mesh.nodes.len();
@@ -127,7 +129,8 @@ fn lose(mesh: &mut MeshSimulation) {
     mesh.run(4 * SECOND);
 }
 
-/// A short life of a mesh. In the end everybody gets what he asks for.
+/// Runs one random sequence of faults and partitions, and checks that no address is duplicated and all claims are answered in
+/// the end. If `is_wild`, nodes are also forgotten by force.
 fn live(seed: u64, is_wild: bool) {
     let mut mesh = MeshSimulation::found(seed);
     for node in 0..4 {
@@ -172,7 +175,7 @@ fn live(seed: u64, is_wild: bool) {
     check(&mesh, seed);
     if !is_served {
         let notes: Vec<_> = mesh.nodes.iter().map(|node| (node.waiting(), node.mesh().notes())).collect();
-        panic!("seed {seed}: some nodes wait for ever: {notes:#?}");
+        panic!("seed {seed}: some claims are never answered: {notes:#?}");
     }
 }
 
@@ -186,12 +189,12 @@ fn no_address_is_given_twice_among_nodes_that_nobody_forgot() {
     for_each_seed(runs() / 2, |seed| live(seed, true));
 }
 
-/// The codes of what a node tells people.
+/// Returns the codes of the notes that a node shows to the user.
 pub(crate) fn codes(mesh: &MeshSimulation, node: usize) -> Vec<&'static str> {
     mesh.nodes[node].mesh().notes().iter().map(|note| note.code.as_str()).collect()
 }
 
-/// The value of a record at a node.
+/// Returns the value of a record as the given node sees it.
 pub(crate) fn value(mesh: &MeshSimulation, node: usize, key: &str) -> Option<String> {
     let value = mesh.nodes[node].mesh().records(key).next().map(|(_, value)| value.to_vec());
     value.map(|value| String::from_utf8(value).unwrap())
@@ -219,25 +222,25 @@ fn of_two_versions_made_in_a_partition_one_is_kept_and_the_other_named() {
         let values = |node: usize| names.map(|name| value(mesh, node, name));
         (0..5).all(|node| values(node) == values(0) && values(node).iter().all(Option::is_some))
     };
-    let time = mesh.wait(20 * SECOND, is_one).expect("the mesh is one again");
+    let time = mesh.wait(20 * SECOND, is_one).expect("the mesh converges again");
     assert!(time < 5 * SECOND, "{time:?}");
     assert!((0..5).any(|node| codes(&mesh, node).contains(&"ObjectOverwritten")));
     put(&mut mesh, 2, "network/blue", Some("2"));
     mesh.run(SECOND);
-    assert!((0..5).all(|node| codes(&mesh, node).is_empty()), "whoever writes it again has seen it");
+    assert!((0..5).all(|node| codes(&mesh, node).is_empty()), "a new write clears the note");
 }
 
 #[test]
 fn what_was_deleted_does_not_come_back_with_a_node_that_was_off_for_a_week() {
     let mut mesh = mesh(3, 1);
-    // What a node writes itself is on its disk for good.
+    // A node's own writes are durable, so they survive the power loss.
     put(&mut mesh, 2, "policy/a/b", Some("x"));
     mesh.run(SECOND);
     mesh.lose_power(2);
     put(&mut mesh, 0, "policy/a/b", None);
     put(&mut mesh, 0, "policy/a/c", Some("x"));
     mesh.run(SECOND);
-    // Instead of living through eight days, the clocks go ahead. Then the others forget the deletion.
+    // Advance the clocks by eight days instead of simulating them. The other nodes then drop the deletion record.
     (0..3).for_each(|node| mesh.skip_days(node, 8));
     mesh.run(700 * SECOND);
     mesh.start(2);
@@ -269,7 +272,7 @@ fn a_second_machine_with_a_name_that_is_taken_is_refused() {
     assert_eq!(codes(&mesh, namesake), ["NameInUse"]);
     assert_eq!((mesh.nodes[namesake].waiting(), mesh.nodes[namesake].is_member()), (1, false));
     assert!(mesh.nodes[1].is_member() && !mesh.nodes[1].happenings.contains(&Happening::NameTaken));
-    // It gets the name when the first one is gone.
+    // The second machine gets the name when the first one is down.
     mesh.lose_power(1);
     mesh.run(15 * SECOND);
     assert!(mesh.nodes[namesake].is_member() && mesh.nodes[namesake].waiting() == 0);
@@ -297,7 +300,7 @@ fn nodes_at_the_ends_of_a_chain_count_together() {
 fn a_node_does_not_take_back_blocks_that_it_has_lost_because_others_know_them_as_its_own() {
     for loses_disk in [false, true] {
         let mut mesh = mesh(3, 1);
-        // Another one than its home, which is certain after a loss of power.
+        // Claim a second number, because a node keeps its home number even after a power loss.
         mesh.claim(1);
         mesh.run(SECOND);
         let (number, _) = mesh.nodes[1].pods.last_key_value().unwrap();
@@ -331,13 +334,13 @@ fn a_forgotten_node_comes_back_and_its_pods_stay() {
         if is_alive {
             mesh.forget(0, 3, true);
         } else {
-            // That is no news any more when it comes back.
+            // Wait until gossip about the forgotten node has stopped before restarting it.
             mesh.run(10 * SECOND);
             mesh.start(3);
         }
         mesh.run(3 * SECOND);
         let node = &mesh.nodes[3];
-        assert!(node.is_member() && node.pods.get(&number) == Some(&false), "the number is another's");
+        assert!(node.is_member() && node.pods.get(&number) == Some(&false), "another node owns the number");
         mesh.claim(3);
         mesh.run(40 * SECOND);
         assert_eq!(mesh.nodes[3].waiting(), 0);
@@ -360,18 +363,18 @@ fn who_waits_for_a_number_gets_one_soon_after_another_node_gives_it_up() {
             mesh.input(2, claim.clone());
             assert!(mesh.wait(SECOND, |mesh| is_served(mesh, 2)).is_some());
         }
-        // The founder uses all others of a small pool.
+        // The first node claims all remaining numbers of this small pool.
         let most = if leaves { 3 } else { 4 };
         (1..most).for_each(|_| mesh.claim(0));
         assert!(mesh.nodes[0].pods.keys().copied().eq(0..most));
         mesh.input(1, claim.clone());
-        // By then it asks once in a minute.
+        // After 40 seconds, the waiting node retries only once a minute.
         mesh.run(40 * SECOND);
         assert!(!is_served(&mesh, 1));
         if leaves {
             mesh.input(2, Input::Leave { ticket: TICKET + 1 });
         } else {
-            // The first is the founder's home, which it keeps.
+            // Release twice, because the first number is the first node's home number, which it never gives away.
             [0, 0].into_iter().for_each(|node| mesh.release(node));
         }
         assert!(mesh.wait(15 * SECOND, |mesh| is_served(mesh, 1)).is_some(), "{leaves}");
@@ -384,7 +387,7 @@ fn the_records_of_a_dead_node_go_when_it_is_forgotten() {
     let key = format!("node/{}", mesh.nodes[2].own.node);
     mesh.lose_power(2);
     mesh.run(10 * SECOND);
-    assert!(value(&mesh, 0, &key).is_some(), "it may come back");
+    assert!(value(&mesh, 0, &key).is_some(), "the node may return");
     mesh.forget(0, 2, false);
     mesh.run(40 * SECOND);
     assert_eq!([0, 1].map(|node| value(&mesh, node, &key)), [None, None]);
@@ -400,7 +403,7 @@ fn the_records_of_a_node_that_has_lost_its_disk_go_once_it_is_back() {
     let is_gone = |mesh: &MeshSimulation| (0..3).all(|node| value(mesh, node, &key).is_none());
     assert!(mesh.wait(10 * SECOND, is_gone).is_some());
     mesh.run(40 * SECOND);
-    assert!(is_gone(&mesh), "nobody brings them back");
+    assert!(is_gone(&mesh), "the records stay deleted");
     let members = mesh.nodes[0].mesh().status().members;
     assert_eq!(members.iter().filter(|member| member.name.as_str() == "n2").count(), 1);
 }
@@ -451,7 +454,7 @@ fn an_address_is_lent_and_given_back() {
         };
         assert_eq!((*of, answer == &Ok(Answer::Done)), (ticket, is_granted));
     }
-    // Nobody took an address that was lent.
+    // The borrower never used the lent address, so the loan ends.
     let ended = Happening::LoanEnded(address);
     let is_back = |mesh: &MeshSimulation| mesh.nodes[1].happenings.contains(&ended);
     assert!(mesh.wait(90 * SECOND, is_back).is_some());
@@ -463,7 +466,7 @@ fn an_address_is_lent_and_given_back() {
     };
     mesh.input(1, Input::Lend { loan, is_granted: true });
     mesh.run(SECOND / 10);
-    // The owner's next agent hears of the loan, and of its end.
+    // After a restart, the owner's agent is notified of the loan again, and later of its end.
     mesh.kill(1);
     mesh.start(1);
     assert!(matches!(mesh.nodes[1].happenings.last(), Some(Happening::LoanAsked(_))));
@@ -520,7 +523,7 @@ fn a_node_that_leaves_is_no_member_and_its_numbers_come_back() {
 #[test]
 fn many_nodes_cost_each_no_more_than_ten_and_hear_of_a_newcomer_at_once() {
     let [few, many] = [10, many()].map(Cost::of);
-    // The logarithm of their number is more than twice as large.
+    // Twice the traffic is a strict limit: the logarithm of the node count more than doubles.
     assert!(many.bytes < 2 * few.bytes, "{} bytes a second with 10 nodes, {}", few.bytes, many.bytes);
     assert!(many.joining < 5 * SECOND, "{:?}", many.joining);
 }

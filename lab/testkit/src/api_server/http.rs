@@ -1,4 +1,4 @@
-//! HTTP/1.1 as far as a client of the Kubernetes API needs it: a thread for each connection.
+//! A minimal HTTP/1.1 server for Kubernetes API clients, with one thread per connection.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Write};
@@ -18,7 +18,7 @@ struct Request {
     body: Value,
 }
 
-/// What a request comes to.
+/// The response to a request.
 enum Answer {
     Object(Value),
     Error { code: u16, reason: &'static str, message: String, retry_after: u64 },
@@ -29,7 +29,7 @@ enum Answer {
 pub(super) fn serve(connection: TcpStream, shared: &Shared) {
     let Ok(clone) = connection.try_clone() else { return };
     let (mut reader, mut writer) = (BufReader::new(clone), connection);
-    // A client that goes away ends its connection.
+    // A read error means that the client has disconnected.
     while let Ok(Some(request)) = read(&mut reader) {
         let answer = {
             let mut state = shared.state.lock().unwrap();
@@ -122,7 +122,7 @@ fn not_found(path: &str) -> Answer {
     error(404, "NotFound", &format!("{path} not found"))
 }
 
-/// Writes one event as a chunk of its own.
+/// Writes one watch event as a separate HTTP chunk.
 fn event(writer: &mut impl Write, kind: &str, object: &Value) -> io::Result<()> {
     let line = json!({"type": kind, "object": object}).to_string() + "\n";
     write!(writer, "{:x}\r\n{line}\r\n", line.len())?;
@@ -276,7 +276,7 @@ impl State {
         Answer::Object(self.put(key, body.clone()))
     }
 
-    /// Applies what a manager says, or merges conditions by their type.
+    /// Handles a PATCH request: a server-side apply, or a status patch that merges conditions by their type.
     fn patch(&mut self, key: Key, part: &str, request: &Request) -> Answer {
         let old = self.objects.get(&key).cloned();
         let is_apply = request.format.starts_with("application/apply-patch");
@@ -296,7 +296,7 @@ impl State {
                 for (name, value) in body["metadata"]["annotations"].as_object().into_iter().flatten() {
                     object["metadata"]["annotations"][name] = value.clone();
                 }
-                // Null takes a key away.
+                // A null value removes the key.
                 if let Some(Value::Object(annotations)) = object.pointer_mut("/metadata/annotations") {
                     annotations.retain(|_, value| !value.is_null());
                 }

@@ -1,10 +1,10 @@
-//! Objects by their path, with the revisions that the server gives them.
+//! The fake API server's object storage, indexed by path, with resource versions.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
-/// One object: its API, plural, namespace (empty for none) and name.
+/// Identifies an object by API path, plural resource name, namespace (empty if cluster-scoped) and name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
     pub api: String,
@@ -13,24 +13,24 @@ pub struct Key {
     pub name: String,
 }
 
-/// Something that has happened to an object.
+/// A watch event: an object was added, modified or deleted.
 pub(crate) struct Change {
     pub(crate) kind: &'static str,
     pub(crate) key: Key,
     pub(crate) object: Value,
 }
 
-/// All objects, and the kinds that there may be.
+/// All stored objects and the defined resource kinds.
 #[derive(Clone, Default)]
 pub(crate) struct Objects {
     revision: u64,
-    /// By API and plural, each with whether objects of it can be created.
+    /// The resource kinds, by API path and plural name. The value is true if objects of the kind can be created.
     kinds: BTreeMap<(String, String), bool>,
     all: BTreeMap<Key, Value>,
 }
 
 impl Key {
-    /// The key that a path stands for, and what is behind it, such as `status`. The name of a whole kind is empty.
+    /// Parses a path into a key and a subresource such as `status`. For the path of a collection, the key's name is empty.
     pub fn parse(path: &str) -> Option<(Key, String)> {
         let parts: Vec<&str> = path.trim_start_matches('/').split('/').collect();
         let length = if parts.first() == Some(&"api") { 2 } else { 3 };
@@ -52,19 +52,19 @@ impl Key {
         Some((key, rest.join("/")))
     }
 
-    /// Whether it is of a kind, in the namespace of that if it names one.
+    /// True if this object belongs to the collection `kind`: the same resource, and the same namespace if `kind` has one.
     pub(crate) fn is_of(&self, kind: &Key) -> bool {
         let is_there = kind.namespace.is_empty() || kind.namespace == self.namespace;
         self.api == kind.api && self.plural == kind.plural && is_there
     }
 }
 
-/// Selects objects by fields and labels, all of which have to be equal.
+/// Field and label selectors. An object matches if it has all the given values.
 #[derive(Default)]
 pub(crate) struct Selection(Vec<(String, String)>);
 
 impl Selection {
-    /// Adds what a query says of fields or labels.
+    /// Adds the terms of a label selector or a field selector from a query string.
     pub(crate) fn add(&mut self, is_label: bool, text: &str) {
         for (field, value) in text.split(',').filter_map(|part| part.split_once('=')) {
             let pointer = match is_label {
@@ -93,12 +93,12 @@ impl Objects {
         self.kinds.remove(&(api.into(), plural.into()));
     }
 
-    /// Whether there is a kind, and objects of it can be created.
+    /// Returns whether objects of the key's kind can be created, or `None` if the kind is not defined.
     pub(crate) fn kind(&self, key: &Key) -> Option<bool> {
         self.kinds.get(&(key.api.clone(), key.plural.clone())).copied()
     }
 
-    /// What an API has, as a client reads it.
+    /// Returns the discovery document (`APIResourceList`) of an API, or `None` if it has no kinds.
     pub(crate) fn served(&self, api: &str) -> Option<Value> {
         let kinds = self.kinds.iter().filter(|((of, _), _)| of == api);
         let resources: Vec<Value> = kinds
@@ -128,7 +128,7 @@ impl Objects {
         self.all.keys().filter(|key| key.api == api && key.plural == plural).cloned().collect()
     }
 
-    /// Writes an object as it shall be; returns what that was, if it was a change at all, and the object as it is now.
+    /// Creates or replaces an object. Returns the watch event type (`None` if nothing changed) and the stored object.
     pub(crate) fn put(&mut self, key: &Key, mut object: Value) -> (Option<&'static str>, Value) {
         let old = self.all.get(key);
         let kept = |field: &str| old.and_then(|old| old["metadata"].get(field)).cloned();

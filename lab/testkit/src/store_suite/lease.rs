@@ -1,4 +1,4 @@
-//! Leases: one holder, an end, and no noise.
+//! Store tests for leases: a lease has one holder, expires, and causes no watch events when renewed.
 
 use std::thread;
 use std::time::Duration;
@@ -8,10 +8,10 @@ use super::{Shared, put, woken};
 use crate::wait_until;
 use tartan_store::{Store, StoreError};
 
-/// A term that does not end while a test runs.
+/// A lease duration that does not expire while a test runs.
 pub const LONG: Duration = Duration::from_secs(60);
 
-/// Whether the only lease that there is has ended.
+/// True if the store's only lease has expired.
 fn is_over(store: &dyn Store) -> bool {
     store.leases().unwrap()[0].expires_in.is_none()
 }
@@ -30,7 +30,7 @@ pub fn a_living_lease_keeps_others_out_until_released(place: &impl Shared) {
 
     other.release_lease("node/n1", "id-2").unwrap();
     let leases = other.leases().unwrap();
-    assert_eq!(leases.len(), 1, "it was not id-2's to release");
+    assert_eq!(leases.len(), 1, "id-2 cannot release the lease of id-1");
     assert_eq!(leases[0].holder, "id-1");
     one.release_lease("node/n1", "id-1").unwrap();
     assert_eq!(other.leases().unwrap(), []);
@@ -54,11 +54,11 @@ pub fn an_old_lease_is_over_and_may_be_taken_or_renewed(place: &impl Shared) {
     let (one, other) = (place.instance(), place.instance());
     one.take_lease("n1", "id-1", place.brief(), false).unwrap();
     assert!(!is_over(&*one));
-    wait_until("the lease is over", PATIENCE, || is_over(&*other));
+    wait_until("the lease expires", PATIENCE, || is_over(&*other));
     assert_eq!(one.leases().unwrap()[0].holder, "id-1");
     one.renew_lease("n1", "id-1", place.brief()).unwrap();
     assert!(matches!(other.take_lease("n1", "id-2", LONG, false), Err(StoreError::Held { .. })));
-    wait_until("the lease is over again", PATIENCE, || is_over(&*other));
+    wait_until("the lease expires again", PATIENCE, || is_over(&*other));
     other.take_lease("n1", "id-2", LONG, false).unwrap();
     assert!(matches!(one.renew_lease("n1", "id-1", LONG), Err(StoreError::LeaseLost { .. })));
 }
@@ -82,7 +82,7 @@ pub fn renewing_keeps_it_alive_makes_no_revision_and_wakes_nobody(place: &impl S
 pub fn one_of_many_takes_an_old_lease(place: &impl Shared) {
     let first = place.instance();
     first.take_lease("n1", "dead", place.brief(), false).unwrap();
-    wait_until("the lease is over", PATIENCE, || is_over(&*first));
+    wait_until("the lease expires", PATIENCE, || is_over(&*first));
     let takers = 8;
     let won = thread::scope(|scope| {
         let threads: Vec<_> = (0..takers)

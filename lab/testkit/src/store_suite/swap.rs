@@ -1,4 +1,4 @@
-//! Reading, writing, and swapping by comparison.
+//! Store tests for reads, writes and compare-and-swap.
 
 use std::collections::BTreeMap;
 use std::sync::Barrier;
@@ -91,7 +91,7 @@ pub fn each_key_has_exactly_one_winner(place: &impl Shared) {
             .map(|thread| {
                 let start = &start;
                 scope.spawn(move || {
-                    // All open a store that is not there yet at once, too.
+                    // This also tests that all threads can open a store that does not exist yet at the same time.
                     start.wait();
                     let store = place.instance();
                     let me = format!("thread {thread}");
@@ -138,7 +138,7 @@ pub fn who_lost_a_lease_writes_nothing_in_its_name(place: &impl Shared) {
     let (store, term) = (place.instance(), Duration::from_secs(60));
     let [me, other] = ["me", "other"].map(|holder| Holder { lease: "n1", holder });
     let put = |holder, value: &[u8]| store.put_as(holder, "a", value, Expect::Any, Durability::Crash);
-    // A lease that nobody has stops nobody: the store may have been wiped.
+    // A lease without a holder does not block writes, because the store may have been wiped.
     put(me, b"1").unwrap();
     store.take_lease("n1", "me", term, false).unwrap();
     put(me, b"2").unwrap();

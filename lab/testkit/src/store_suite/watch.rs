@@ -1,4 +1,4 @@
-//! Watching across instances: nothing missed, in order, woken at once.
+//! Store tests for watches across instances: changes arrive completely, in order and promptly.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,14 +10,14 @@ use crate::wait_until;
 use tartan_store::{Change, Expect, Revision, Store, StoreError, Watch};
 
 pub const SHORT: Duration = Duration::from_millis(50);
-/// How often a sleeping reader is woken.
+/// Number of writes in the test that wakes a sleeping reader.
 const WRITES: usize = 300;
 
 pub fn keys(changes: &[Change]) -> Vec<&str> {
     changes.iter().map(Change::key).collect()
 }
 
-/// A watch on everything from now on that has already been told of its own beginning.
+/// Returns a watch on all keys from the current revision, with its initial wakeup already consumed.
 pub fn quiet_watch(store: &dyn Store) -> Box<dyn Watch> {
     let mut watch = store.watch("", store.list("").unwrap().revision).unwrap();
     assert!(woken(&*watch, PATIENCE), "a new watch is readable");
@@ -36,7 +36,7 @@ pub fn another_instance_sees_the_last_state_of_each_key_in_order(place: &impl Sh
     put(&*writer, "c", "1");
     let c = writer.delete("c", Expect::Any).unwrap().unwrap();
     let mut changes = Vec::new();
-    wait_until("all came", PATIENCE, || {
+    wait_until("all changes arrive", PATIENCE, || {
         changes.extend(watch.changes().unwrap());
         changes.iter().any(|change| change.revision() == c)
     });
@@ -48,7 +48,7 @@ pub fn another_instance_sees_the_last_state_of_each_key_in_order(place: &impl Sh
     assert_quiet(&mut *watch);
 }
 
-/// Nothing is told any more. One wake may still come for what was taken before it.
+/// Asserts that the watch has no more changes. One late wakeup is allowed, for changes that were already read.
 #[track_caller]
 fn assert_quiet(watch: &mut dyn Watch) {
     woken(watch, SHORT);
@@ -62,7 +62,7 @@ pub fn a_watch_sees_its_own_instance_and_only_its_prefix(place: &impl Shared) {
     put(&*store, "node/n1", "");
     put(&*store, "pod/a", "");
     put(&*store, "pod0", "");
-    wait_until("it is seen", PATIENCE, || keys(&watch.changes().unwrap()) == ["pod/a"]);
+    wait_until("the key is reported", PATIENCE, || keys(&watch.changes().unwrap()) == ["pod/a"]);
     assert_quiet(&mut *watch);
 }
 
@@ -99,7 +99,7 @@ pub fn a_listing_and_a_watch_from_its_revision_miss_nothing(place: &impl Shared)
         for (mut watch, listing) in followers {
             let mut known: BTreeMap<_, _> =
                 listing.entries.into_iter().map(|entry| (entry.key.clone(), entry)).collect();
-            wait_until("everything was told", PATIENCE, || {
+            wait_until("all changes are reported", PATIENCE, || {
                 let changes = watch.changes().unwrap();
                 assert!(changes.is_sorted_by_key(Change::revision));
                 for change in changes {
@@ -146,11 +146,11 @@ pub fn private_keys_are_reported_to_those_who_ask_for_them_only(place: &impl Sha
     let mut private = reader.watch("~a/", reader.list("~a/").unwrap().revision).unwrap();
     private.changes().unwrap();
     put(&*writer, "~a/1", "1");
-    wait_until("who asks is told", PATIENCE, || keys(&private.changes().unwrap()) == ["~a/1"]);
+    wait_until("the private watch reports the key", PATIENCE, || keys(&private.changes().unwrap()) == ["~a/1"]);
     assert_eq!(all.changes().unwrap(), []);
     assert_eq!(reader.list("").unwrap().entries, []);
     assert_eq!(reader.list("~a/").unwrap().entries.len(), 1);
     put(&*writer, "b", "1");
-    wait_until("the others are told of the rest", PATIENCE, || keys(&all.changes().unwrap()) == ["b"]);
+    wait_until("the public watch reports the public key", PATIENCE, || keys(&all.changes().unwrap()) == ["b"]);
     assert_eq!(private.changes().unwrap(), []);
 }

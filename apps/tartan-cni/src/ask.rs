@@ -1,4 +1,4 @@
-//! Asking the agent, which may be restarting.
+//! Sends requests to the agent, and retries while the agent restarts.
 
 use std::ffi::OsStr;
 use std::io;
@@ -17,18 +17,18 @@ use tartan_rpc::{DelQueue, RpcError};
 
 use crate::failure::Failure;
 
-/// How long an agent that is away is waited for. It is back within a second of a restart.
+/// Maximum time to wait for an agent that is down. A restart takes less than a second.
 const AWAY: Duration = Duration::from_secs(10);
-/// The same where runtimes call for many interfaces in a row: CRI-O gives all DELs of one garbage collection 30 s together
-/// (internal/config/cnimgr, `doGC`).
+/// Shorter wait for DEL and GC, which runtimes send for many interfaces in a row. CRI-O allows 30 s in total for all DELs of
+/// one garbage collection (internal/config/cnimgr, `doGC`).
 const AWAY_FOR_MANY: Duration = Duration::from_secs(3);
 /// Maximum time for the agent's answer to STATUS. The kubelet gives its runtime 5 s for its own status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-/// The first and the longest pause between two tries. Nothing tells of an agent that comes back in every case: its
-/// folder may be missing, and a socket that nobody listens on looks as one that somebody does.
+/// Initial and maximum delay between retries. Polling is needed because no event reliably signals the agent's return: the
+/// socket's folder may be missing, and a socket file looks the same with or without a listener.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
 
-/// Asks; waits for an agent that is away.
+/// Sends a request to the agent, and retries while the agent is down.
 pub(crate) fn patiently(
     socket: &str,
     request: &Request,
@@ -40,8 +40,8 @@ pub(crate) fn patiently(
     value(outcome)
 }
 
-/// Asks whether an ADD could be served. An agent that is down or silent is no failure: runtimes would report the node as not
-/// ready, and Kubernetes would then evict pods whose network still works.
+/// Asks the agent whether it could serve an ADD. Succeeds if the agent is down or does not answer: otherwise runtimes would
+/// report the node as not ready, and Kubernetes would evict pods whose network still works.
 pub(crate) fn for_status(socket: &str, network: NetworkName) -> Result<(), Failure> {
     let outcome = call(socket, &Request::Ready { network }, None, Instant::now() + STATUS_TIMEOUT);
     let is_silent = matches!(
@@ -53,8 +53,10 @@ pub(crate) fn for_status(socket: &str, network: NetworkName) -> Result<(), Failu
     if is_silent || is_absent(&outcome) { Ok(()) } else { value(outcome).map(drop) }
 }
 
-/// Asks for an ADD. An upgrade replaces this plugin before the agent, and agents of release 0.1.0 refuse a pod's uid: they are
-/// asked without it. What else they do not know is refused, for the pod would not get it.
+/// Sends an ADD request to the agent.
+///
+/// An upgrade replaces this plugin before the agent, and agents of release 0.1.0 reject the pod's uid, so the request is then
+/// repeated without the uid. Any other unknown field remains an error, because the pod would not get the requested feature.
 pub(crate) fn for_add(
     socket: &str,
     add: Add,
@@ -67,8 +69,8 @@ pub(crate) fn for_add(
         outcome = ask(socket, &Request::Add(Add { uid: None, ..add }), Some(netns), AWAY, deadline);
     }
     if let Ok(Answer::Ok(_)) = outcome {
-        // A DEL of the container's last interface may still be there: agents of release 0.1.0 read none. The next agent would
-        // remove this interface.
+        // A DEL for the container's previous interface may still be queued, because agents of release 0.1.0 do not read the
+        // queue. Remove that DEL, or the next agent would delete the new interface.
         let left = DelQueue::beside(Path::new(socket)).list().into_iter().filter(|(_, del)| del.key == key);
         left.for_each(|(file, _)| drop(std::fs::remove_file(file)));
     }
@@ -76,24 +78,24 @@ pub(crate) fn for_add(
     value(outcome)
 }
 
-/// Asks for a DEL. One that no agent is there for is left for the next one: otherwise Kubernetes would keep the pod until an
-/// agent runs again, and podman, which asks only once, would leave its address taken.
+/// Sends a DEL request to the agent. If no agent is running, queues the request for the next agent. Otherwise Kubernetes would
+/// keep the pod until an agent runs again, and podman, which never retries, would leak the address.
 pub(crate) fn for_del(socket: &str, del: Del, deadline: Instant) -> Result<Value, Failure> {
     let queue = DelQueue::beside(Path::new(socket));
     let request = Request::Del(del.clone());
     let mut outcome = ask(socket, &request, None, patience(&request), deadline);
     if is_absent(&outcome) {
         match leave(&queue, &del, is_uninstalled) {
-            // The interface went with the rest.
+            // Tartan was uninstalled, which also removed the interface.
             Ok(None) => return Ok(Value::Null),
             Ok(Some(file)) => {
-                // An agent that has come meanwhile may have read the queue before.
+                // Try once more: an agent may have just started and read the queue before this DEL was written.
                 outcome = call(socket, &request, None, deadline);
                 if is_absent(&outcome) {
                     return Ok(Value::Null);
                 }
-                // Its answer counts; it may have taken the file already. Without one the DEL may not be done, and podman asks
-                // only once.
+                // The agent answered, so the queued DEL is not needed (the agent may have removed the file already). Without an
+                // answer, keep the file: the DEL may not have been done, and podman never retries.
                 if outcome.is_ok() {
                     let _ = std::fs::remove_file(file);
                 }
@@ -105,10 +107,12 @@ pub(crate) fn for_del(socket: &str, del: Del, deadline: Instant) -> Result<Value
     value(outcome)
 }
 
-/// Leaves a DEL for the next agent, and gives its file; None if Tartan was uninstalled while this process waited.
+/// Queues a DEL for the next agent and returns the path of its file. Returns `None` if Tartan was uninstalled while this
+/// process waited.
 ///
-/// `tartan uninstall` removes the plugin and then the queue, and this writes to the queue and then looks for the plugin. So one
-/// of the two removes the file. The Debian package's plugin stays, but there the socket's folder goes, which ends the queue.
+/// `tartan uninstall` removes the plugin and then the queue. This function writes to the queue and then checks for the plugin,
+/// so one of the two always removes the file. The Debian package keeps the plugin installed, but there the socket's folder is
+/// removed, which disables the queue.
 fn leave(queue: &DelQueue, del: &Del, is_uninstalled: impl Fn() -> bool) -> io::Result<Option<PathBuf>> {
     if is_uninstalled() {
         return Ok(None);
@@ -118,28 +122,28 @@ fn leave(queue: &DelQueue, del: &Del, is_uninstalled: impl Fn() -> bool) -> io::
         return file.map(Some);
     }
     let _ = file.and_then(std::fs::remove_file);
-    // With DELs of other processes in it, the last of them removes it.
+    // This fails while other processes have DELs in the folder. The last of those processes removes the folder.
     let _ = std::fs::remove_dir(queue.folder());
     Ok(None)
 }
 
-/// Whether this program's file is gone, and no upgrade has put another in its place. The kernel marks the path of a removed
-/// file (proc_pid_exe(5)).
+/// Returns true if this program's file was deleted and not replaced by an upgrade. The kernel appends " (deleted)" to the path
+/// of a removed executable (proc_pid_exe(5)).
 fn is_uninstalled() -> bool {
     let Ok(path) = std::env::current_exe() else { return false };
     let removed = path.as_os_str().as_bytes().strip_suffix(b" (deleted)");
     removed.is_some_and(|path| !Path::new(OsStr::from_bytes(path)).exists())
 }
 
-/// Asks for a DEL that an ADD follows at once. It waits for an agent as long as the ADD would, and leaves nothing for the next
-/// agent.
+/// Sends a DEL that is immediately followed by an ADD. Waits for the agent as long as the ADD would, and never queues the DEL
+/// for the next agent.
 pub(crate) fn for_del_before_add(socket: &str, del: Del, deadline: Instant) -> Result<Value, Failure> {
     let outcome = ask(socket, &Request::Del(del), None, AWAY, deadline);
     reach(Point::PluginAnswered);
     value(outcome)
 }
 
-/// Asks until there is an agent that answers, or patience ends.
+/// Retries the request until an agent answers, or until `patience` or `deadline` runs out.
 fn ask(
     socket: &str,
     request: &Request,
@@ -176,13 +180,13 @@ fn call(
     tartan_rpc::call(Path::new(socket), request, netns, deadline.saturating_duration_since(Instant::now()))
 }
 
-/// Whether an agent could not read the request for the pod's uid in it.
+/// Returns true if the agent rejected the request because it does not know the `uid` field.
 fn knows_no_uid(outcome: &Result<Answer, RpcError>) -> bool {
     let Ok(Answer::Error(failure)) = outcome else { return false };
     failure.code == FailureCode::Invalid && failure.message.contains("unknown field `uid`")
 }
 
-/// Whether no agent runs, or only one that is about to end.
+/// Returns true if no agent is running, or if the agent is shutting down.
 fn is_absent(outcome: &Result<Answer, RpcError>) -> bool {
     match outcome {
         Ok(Answer::Error(failure)) => failure.code == FailureCode::Stopping,
@@ -191,11 +195,11 @@ fn is_absent(outcome: &Result<Answer, RpcError>) -> bool {
     }
 }
 
-/// Whether the request was not begun, or can be done twice. An ADD that was cut off may have been done: the runtime
-/// is told to try again, and deletes first.
+/// Returns true if the request can be retried: it was never started, or it is safe to repeat. An interrupted ADD may have
+/// completed, so it is not retried here. The runtime is told to try again, and it sends a DEL first.
 fn is_away(outcome: &Result<Answer, RpcError>, request: &Request) -> bool {
     match outcome {
-        // Its backlog is full.
+        // The socket's listen backlog is full.
         Err(RpcError::Unreachable { reason: Errno::EAGAIN, .. }) => true,
         Err(RpcError::Broken { .. }) => !matches!(request, Request::Add(_)),
         _ => is_absent(outcome),

@@ -1,4 +1,4 @@
-//! The network configuration on standard input.
+//! Parses the network configuration that the runtime passes on standard input.
 
 use std::io::Read;
 
@@ -9,7 +9,7 @@ use tartan_api::cni::{MAX_CONFIG, NetConf, Version};
 
 use crate::failure::{Failure, code};
 
-/// The part of a configuration that says how to read the rest.
+/// The configuration's CNI version, which determines how the other fields are read.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Head {
@@ -33,7 +33,7 @@ pub(crate) fn is_paused(text: &[u8]) -> bool {
     from_json::<Pause>(text).is_ok_and(|config| config.paused)
 }
 
-/// Reads all of the configuration, but not more than one may have.
+/// Reads the whole configuration. Fails if it is longer than `MAX_CONFIG` bytes.
 pub(crate) fn read(input: impl Read) -> Result<Vec<u8>, Failure> {
     let mut text = Vec::new();
     input
@@ -47,12 +47,12 @@ pub(crate) fn read(input: impl Read) -> Result<Vec<u8>, Failure> {
     Ok(text)
 }
 
-/// The version as it is written, whether the plugin speaks it or not; None if there is none.
+/// Returns the `cniVersion` field as written, even if the version is unsupported, or `None` if the field is missing.
 pub(crate) fn written_version(text: &[u8]) -> Result<Option<String>, Failure> {
     Ok(from_json::<Head>(text)?.cni_version)
 }
 
-/// The version that the runtime speaks.
+/// Returns the configuration's CNI version. Fails if the version is missing or unsupported.
 pub(crate) fn version(text: &[u8]) -> Result<Version, Failure> {
     let spoken = Version::ALL.map(Version::as_str).join(", ");
     let refused = |what| Failure::new(code::VERSION, format!("{what}: this plugin supports {spoken}"));
@@ -63,13 +63,13 @@ pub(crate) fn version(text: &[u8]) -> Result<Version, Failure> {
     })
 }
 
-/// The configuration; keys that are not ours are the runtime's or other plugins'.
+/// Parses the configuration. Unknown keys are ignored, because they belong to the runtime or to other plugins.
 pub(crate) fn parse(text: &[u8]) -> Result<NetConf, Failure> {
     version(text)?;
     from_json(text)
 }
 
-/// Refuses a command that came with a later version than the configuration's.
+/// Fails if the configuration's CNI version is older than `since`, the version that introduced `command`.
 pub(crate) fn needs(command: &str, since: Version, text: &[u8]) -> Result<(), Failure> {
     let spoken = version(text)?;
     if spoken >= since {
@@ -83,13 +83,13 @@ pub(crate) fn needs(command: &str, since: Version, text: &[u8]) -> Result<(), Fa
     Err(Failure::new(code::VERSION, msg))
 }
 
-/// The agent's socket, and no look at anything else.
+/// Returns the path of the agent's socket. Validates no other field except the CNI version.
 pub(crate) fn socket(text: &[u8]) -> Result<String, Failure> {
     version(text)?;
     Ok(from_json::<Socket>(text)?.socket)
 }
 
-/// Refuses what would be done without: each is another plugin's, or the agent's, to decide.
+/// Rejects settings that the plugin would otherwise ignore silently, because another plugin or the agent controls them.
 pub(crate) fn supported(conf: &NetConf) -> Result<(), Failure> {
     let runtime = &conf.runtime_config;
     let keys = [
@@ -130,7 +130,7 @@ mod tests {
         for block in tartan_docs::blocks().into_iter().filter(|block| block.language == "json") {
             let list: Value = serde_json::from_str(&block.text).unwrap();
             for plugin in list["plugins"].as_array().into_iter().flatten().filter(|plugin| is_ours(plugin)) {
-                // As runtimes do it (libcni).
+                // Copy the list's version and name into the plugin's entry, as runtimes do (libcni).
                 let mut plugin = plugin.clone();
                 plugin["cniVersion"] = list["cniVersion"].clone();
                 plugin["name"] = list["name"].clone();

@@ -1,4 +1,4 @@
-//! The CNI_* variables.
+//! Parses the `CNI_*` environment variables.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -8,7 +8,7 @@ use tartan_model::{AttachmentKey, ContainerId, IfName, Mac};
 
 use crate::failure::{Failure, code};
 
-/// The variables that the runtime sets; an empty one counts as not set.
+/// The environment variables that the runtime sets. An empty variable is treated as unset.
 #[derive(Debug, Default)]
 pub(crate) struct Environment(BTreeMap<&'static str, OsString>);
 
@@ -18,17 +18,17 @@ const INTERFACE: &str = "CNI_IFNAME";
 const NETNS: &str = "CNI_NETNS";
 const ARGS: &str = "CNI_ARGS";
 
-/// The longest uid of a pod, in bytes: more than that of a UUID, which Kubernetes does not promise.
+/// Maximum length of a pod's uid, in bytes. Longer than a UUID, because Kubernetes does not guarantee that a uid is a UUID.
 const MAX_UID: usize = 128;
 
-/// What CNI_ARGS says.
+/// The parsed contents of `CNI_ARGS`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct PodArgs {
     pub(crate) namespace: Option<String>,
     pub(crate) name: Option<String>,
-    /// The address that the container shall have: podman and nerdctl hand over a single `--ip` only here.
+    /// The IP address requested for the container. podman and nerdctl pass a single `--ip` only through `CNI_ARGS`.
     pub(crate) ip: Option<IpAddr>,
-    /// Its MAC address, as `--mac-address` has it.
+    /// The MAC address requested for the container with `--mac-address`.
     pub(crate) mac: Option<Mac>,
     /// The pod's uid in Kubernetes.
     pub(crate) uid: Option<String>,
@@ -45,7 +45,7 @@ impl Environment {
         Ok(self.text(COMMAND)?.unwrap_or_default())
     }
 
-    /// What the runtime calls the interface.
+    /// Returns the container ID and interface name by which the runtime identifies the attachment.
     pub(crate) fn key(&self) -> Result<AttachmentKey, Failure> {
         self.needed(&[CONTAINER, INTERFACE])?;
         let container: ContainerId = self.parsed(CONTAINER)?;
@@ -56,14 +56,14 @@ impl Environment {
         Ok(AttachmentKey { container, interface })
     }
 
-    /// The path of the container's network namespace.
+    /// Returns the path of the container's network namespace.
     pub(crate) fn netns(&self) -> Result<&str, Failure> {
         self.needed(&[NETNS])?;
         Ok(self.text(NETNS)?.unwrap_or_default())
     }
 
-    /// `KEY=VALUE;KEY=VALUE`. Keys that nobody knows are refused unless `IgnoreUnknown` is set, as the reference
-    /// plugins do.
+    /// Parses `CNI_ARGS`, which has the form `KEY=VALUE;KEY=VALUE`. Like the reference plugins, rejects unknown keys unless
+    /// `IgnoreUnknown` is set.
     pub(crate) fn pod_args(&self) -> Result<PodArgs, Failure> {
         let mut args = PodArgs::default();
         let (mut ignore, mut unknown) = (false, None);
@@ -123,13 +123,13 @@ impl Environment {
     }
 }
 
-/// An address, with or without a prefix length, as the reference plugins take it.
+/// Parses an IP address with an optional prefix length, the format that the reference plugins accept.
 fn address(text: &str) -> Result<IpAddr, Failure> {
     let address = text.split_once('/').map_or(text, |(address, _)| address);
     address.parse().map_err(|_| wrong(ARGS, format!("IP={} is not a valid address", shorten(text))))
 }
 
-/// A MAC address that an interface can have.
+/// Parses a unicast MAC address. `from` names the source of the value in the error message.
 pub(crate) fn mac(from: &str, text: &str) -> Result<Mac, Failure> {
     let mac: Option<Mac> = text.parse().ok();
     mac.filter(Mac::is_unicast)

@@ -1,10 +1,10 @@
-//! Failures as the specification wants them told.
+//! Errors in the format that the CNI specification requires.
 
 use serde_json::{Value, json};
 use tartan_api::cni::Version;
 use tartan_rpc::RpcError;
 
-/// The specification's error codes (section 5).
+/// Error codes of the CNI specification (section 5).
 pub(crate) mod code {
     pub(crate) const VERSION: u32 = 1;
     pub(crate) const UNSUPPORTED: u32 = 2;
@@ -17,11 +17,11 @@ pub(crate) mod code {
     pub(crate) const LIMITED: u32 = 51;
 }
 
-/// Why a command failed.
+/// The error code and message of a failed command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Failure {
     pub(crate) code: u32,
-    /// What is wrong, where, and what to do; further lines are details.
+    /// The error message. The first line says what is wrong, where, and what to do. Further lines become the `details` field.
     pub(crate) msg: String,
 }
 
@@ -30,9 +30,9 @@ impl Failure {
         Failure { code, msg: msg.into() }
     }
 
-    /// The same failure, saying whom it is about.
+    /// Prefixes the message with its subject, such as `pod team/web-0`.
     pub(crate) fn about(self, whom: &str) -> Failure {
-        // The agent names the pod itself.
+        // The agent's messages may already start with the pod's name.
         if self.msg.starts_with(whom) {
             self
         } else {
@@ -50,8 +50,8 @@ impl Failure {
     }
 }
 
-/// An agent that is away or restarts comes back: the runtime shall try again, also to delete, or an address would
-/// stay taken.
+/// An agent that is down or restarting is expected to return, so the runtime is told to try again. This also applies to DEL,
+/// which would otherwise leak an address.
 impl From<RpcError> for Failure {
     fn from(error: RpcError) -> Failure {
         let code = match &error {
@@ -65,7 +65,8 @@ impl From<RpcError> for Failure {
     }
 }
 
-/// The runtime's people have no `--socket`, but a configuration.
+/// Formats an RPC error for users of a container runtime, who set the socket in the network configuration and not with
+/// `--socket`.
 fn text(error: &RpcError) -> String {
     match error {
         RpcError::Unreachable { path, reason } => format!(

@@ -1,4 +1,4 @@
-//! What a GC says: which interfaces of a network are still in use.
+//! Parses the input of the GC command, which lists the interfaces of a network that are still in use.
 
 use std::collections::BTreeSet;
 
@@ -9,16 +9,16 @@ use tartan_model::{AttachmentKey, ContainerId, IfName, ListName};
 use crate::config;
 use crate::failure::{Failure, code};
 
-/// The configuration of a GC. Its size is limited with that of every configuration.
+/// The configuration passed to GC. The general size limit for configurations also bounds its lists.
 #[derive(Deserialize)]
 pub(crate) struct GcConf {
-    /// The runtime's network: others have GCs of their own.
+    /// The runtime's name for the network. Each network is garbage-collected separately.
     pub(crate) name: ListName,
     #[serde(default = "NetConf::default_socket")]
     pub(crate) socket: String,
     #[serde(default, rename = "cni.dev/valid-attachments", deserialize_with = "said")]
     valid: Option<Vec<Attachment>>,
-    /// The same: the text of the specification once called it so, and the reference library sends both.
+    /// Older name of `valid-attachments`, from an earlier text of the specification. The reference library sends both keys.
     #[serde(default, rename = "cni.dev/attachments", deserialize_with = "said")]
     attachments: Option<Vec<Attachment>>,
 }
@@ -36,9 +36,10 @@ pub(crate) fn parse(text: &[u8]) -> Result<GcConf, Failure> {
 }
 
 impl GcConf {
-    /// The interfaces that stay. A list that is not there would mean that none do: the specification has the runtime
-    /// give one, so this is a mistake that must not cost every pod its network. `null` is an empty list: the reference
-    /// library writes one so (Go's nil slice).
+    /// Returns the interfaces to keep.
+    ///
+    /// A missing list is an error and is not treated as empty: the specification requires the list, and a runtime's mistake
+    /// must not disconnect every pod. `null` is an empty list, because the reference library encodes Go's nil slice that way.
     pub(crate) fn valid(&self) -> Result<BTreeSet<AttachmentKey>, Failure> {
         let missing = || {
             let msg = "the GC configuration has no \"cni.dev/valid-attachments\"; list the attachments in use, or [] for none";

@@ -1,6 +1,8 @@
-//! The Tartan CNI plugin: hands what the container runtime wants to the node's agent, and the agent's answer back
-//! (https://www.cni.dev/docs/spec/). It keeps no state and starts no program. podman 5, which has no CNI, starts it with a verb. Under the name
-//! `loopback` it serves as that plugin.
+//! The Tartan CNI plugin (https://www.cni.dev/docs/spec/). It forwards the container runtime's requests to the node's agent and
+//! returns the agent's answers. It keeps no state and starts no other program.
+//!
+//! podman 5, which does not support CNI, runs it with a subcommand. When the program is named `loopback`, it acts as the
+//! `loopback` plugin.
 
 mod ask;
 mod config;
@@ -50,7 +52,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Writes the answer for the runtime; one that cannot be written fails the command, so that it is done again.
+/// Prints the answer for the runtime. If the write fails, the command fails, so that the runtime retries it.
 fn say(answer: Option<Value>, code: ExitCode) -> ExitCode {
     let Some(answer) = answer else { return code };
     match writeln!(std::io::stdout().lock(), "{answer:#}") {
@@ -59,5 +61,5 @@ fn say(answer: Option<Value>, code: ExitCode) -> ExitCode {
     }
 }
 
-/// What a command says on standard output, or why it failed.
+/// The result of a command: optional JSON for standard output, or an error.
 type Served = Result<Option<Value>, Failure>;

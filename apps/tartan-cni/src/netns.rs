@@ -1,4 +1,4 @@
-//! The container's network namespace: opened once, checked, and then known by its descriptor only.
+//! Opens and validates the container's network namespace. After that, only the file descriptor is used, never the path.
 
 use std::fs::OpenOptions;
 use std::os::fd::OwnedFd;
@@ -22,7 +22,7 @@ pub(crate) fn open(path: &Path) -> Result<OwnedFd, Failure> {
 }
 
 fn check(path: &Path) -> Result<OwnedFd, String> {
-    // A FIFO in its place must not block us.
+    // `O_NONBLOCK` keeps the call from hanging if the path is a FIFO.
     let opened = OpenOptions::new().read(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(path);
     let netns = OwnedFd::from(opened.map_err(|error| format!("cannot be opened ({error})"))?);
     let failed = |errno: Errno| format!("cannot be inspected ({})", errno.desc());
@@ -30,16 +30,16 @@ fn check(path: &Path) -> Result<OwnedFd, String> {
         return Err("is not a network namespace".into());
     }
     let found = fstat(&netns).map_err(failed)?;
-    // Without /proc there is nothing to compare with; the agent compares again.
+    // Without /proc this check is skipped. The agent repeats the check.
     if stat("/proc/self/ns/net").is_ok_and(|own| (own.st_dev, own.st_ino) == (found.st_dev, found.st_ino)) {
         return Err("is the host's own network namespace".into());
     }
     Ok(netns)
 }
 
-/// Whether it is another kind of namespace: such a one cannot be entered as a network's (setns(2), EINVAL).
+/// Returns true if the file is a namespace of another type than network. setns(2) fails with `EINVAL` for such a file.
 fn is_other_kind(netns: &OwnedFd) -> bool {
-    // Entering moves the thread, so it is one that ends.
+    // A successful `setns` moves the calling thread, so use a temporary thread.
     std::thread::scope(|scope| {
         scope.spawn(|| setns(netns, CloneFlags::CLONE_NEWNET) == Err(Errno::EINVAL)).join().unwrap_or(false)
     })

@@ -1,4 +1,4 @@
-//! The result of an ADD in the form of the runtime's version.
+//! Builds the result of an ADD in the format of the runtime's CNI version.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,7 @@ use tartan_model::{Family, IfName, InterfaceAddress, Mac, Mtu};
 
 use crate::failure::{Failure, code};
 
-/// Refuses to be put behind a plugin that has made an interface of this name.
+/// Fails if an earlier plugin in the chain has already created an interface with this name in the container.
 pub(crate) fn has_room(conf: &NetConf, interface: &IfName, sandbox: &str) -> Result<(), Failure> {
     let before = conf.prev_result.as_ref().and_then(|result| result.position(interface, sandbox));
     match before {
@@ -24,12 +24,12 @@ pub(crate) fn has_room(conf: &NetConf, interface: &IfName, sandbox: &str) -> Res
     }
 }
 
-/// What the runtime, or the next plugin of the chain, gets: the previous plugins' work and then ours.
+/// Returns the result for the runtime or the next plugin in the chain: the previous plugins' entries, followed by Tartan's.
 pub(crate) fn result(conf: NetConf, added: &Added, sandbox: &str) -> Value {
     let version = conf.cni_version;
     let before = conf.prev_result.unwrap_or_default();
     let mut interfaces = before.interfaces.unwrap_or_default();
-    // Addresses name their interface by its position.
+    // Each address refers to its interface by index in the `interfaces` list.
     let container = interfaces.len() + 1;
     interfaces.extend(links(version, added, sandbox));
     let mut ips = before.ips.unwrap_or_default();
@@ -40,7 +40,7 @@ pub(crate) fn result(conf: NetConf, added: &Added, sandbox: &str) -> Value {
     json!({"cniVersion": version, "dns": dns, "interfaces": interfaces, "ips": ips, "routes": routes})
 }
 
-/// A link of the result.
+/// An entry of the result's `interfaces` list.
 #[derive(Serialize)]
 struct Link<'a> {
     mac: Mac,
@@ -51,7 +51,7 @@ struct Link<'a> {
     sandbox: Option<&'a str>,
 }
 
-/// An address of the result.
+/// An entry of the result's `ips` list.
 #[derive(Serialize)]
 struct Address {
     address: InterfaceAddress,

@@ -1,4 +1,4 @@
-//! Which pod a container is.
+//! Determines the pod name for a container.
 
 use tartan_api::container::pod_name_for;
 use tartan_model::{ContainerId, NameError, PodName};
@@ -6,7 +6,8 @@ use tartan_model::{ContainerId, NameError, PodName};
 use crate::environment::PodArgs;
 use crate::failure::{Failure, code};
 
-/// The pod that Kubernetes names; elsewhere one in namespace `default`, named as the runtime says or by the container.
+/// Returns the pod name that Kubernetes passed. Outside Kubernetes, the namespace defaults to `default`, and the name is
+/// derived from the name that the runtime passed or from the container ID.
 pub(crate) fn identity(args: &PodArgs, container: &ContainerId) -> Result<PodName, Failure> {
     let refused = |error: NameError| Failure::new(code::ENVIRONMENT, format!("CNI_ARGS: {error}"));
     if let (Some(namespace), Some(name)) = (&args.namespace, &args.name) {

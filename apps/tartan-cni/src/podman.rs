@@ -1,5 +1,5 @@
-//! Serves podman 5, whose netavark starts this program with a verb and JSON. Refusals are `{"error": …}` on standard output:
-//! podman shows standard error to people as it is.
+//! The netavark plugin for podman 5. netavark runs this program with a subcommand, and with JSON on standard input. Errors are
+//! printed as `{"error": …}` on standard output, because podman shows standard error to the user unchanged.
 
 use std::fs;
 use std::io::stdin;
@@ -14,10 +14,10 @@ use tartan_api::netavark::{self, API_VERSION, Attachment, PodmanError};
 use crate::failure::{Failure, code};
 use crate::{Served, ask, config, netns, serve};
 
-/// The user ids of a user namespace that has all of them: that of the machine.
+/// Number of user IDs that `/proc/self/uid_map` shows in the host's initial user namespace.
 const ALL_USERS: &str = "4294967295";
 
-/// Does what podman asks for; `netns` is the word behind the verb.
+/// Runs podman's subcommand `verb`. `netns` is the argument after the subcommand.
 pub(crate) fn command(verb: &str, netns: Option<&str>, deadline: Instant) -> Served {
     match (verb, netns) {
         ("info", _) => Ok(Some(json!({"version": tartan_api::VERSION, "api_version": API_VERSION}))),
@@ -35,7 +35,7 @@ pub(crate) fn command(verb: &str, netns: Option<&str>, deadline: Instant) -> Ser
     }
 }
 
-/// Completes a network for podman, which keeps it. The agent needs to know nothing of it.
+/// Fills in the defaults of a new network's definition, which podman then stores. The agent is not involved.
 fn create(text: &[u8]) -> Served {
     refuse_rootless()?;
     let network: netavark::Network = config::from_json(text)?;
@@ -60,22 +60,22 @@ fn setup(text: &[u8], path: &str, deadline: Instant) -> Served {
 
 fn attach(socket: &str, add: Add, deadline: Instant) -> Served {
     let netns = netns::open(Path::new(&add.netns))?;
-    // podman deletes nothing after a reboot or a crash, so this id may have an interface already.
+    // podman sends no teardown after a reboot or a crash, so this container ID may still have an interface.
     serve::detach_before_add(socket, add.key.clone(), deadline)?;
     let answer = ask::for_add(socket, add, netns.as_fd(), deadline).map_err(of_old_agent)?;
     Ok(Some(netavark::status(&serve::added(socket, answer)?)))
 }
 
-/// Removes an interface. podman asks only once: without an agent the request is left for the next one.
+/// Removes an interface. podman never retries, so the request is queued for the next agent if no agent is running.
 fn teardown(text: &[u8], deadline: Instant) -> Served {
     let attachment: Attachment = config::from_json(text)?;
     serve::detach(attachment.network.socket(), attachment.key(), deadline).map(|()| None)
 }
 
-/// Refuses containers of other users: podman runs them in a network namespace of its own, which cannot reach the agent.
+/// Rejects rootless containers. podman runs them in a separate network namespace, which cannot reach the agent.
 fn refuse_rootless() -> Result<(), Failure> {
     let users = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
-    // The first id inside, the first outside, and how many (user_namespaces(7)).
+    // The fields are the first ID inside the namespace, the first ID outside, and the number of IDs (user_namespaces(7)).
     match users.split_whitespace().nth(2) {
         Some(count) if count != ALL_USERS => {
             let msg = "rootless podman cannot use Tartan, because its containers are in the user's own network \
@@ -90,7 +90,8 @@ fn refused(error: PodmanError) -> Failure {
     Failure::new(code::CONFIG, error.to_string())
 }
 
-/// Says what to do where the agent does not know podman's containers: an upgrade replaces this program first.
+/// Replaces the error of an agent that does not support podman with advice to upgrade the agent. This case occurs because an
+/// upgrade replaces the plugin first.
 fn of_old_agent(failure: Failure) -> Failure {
     if failure.msg.contains("unknown field `container`") {
         let msg = "the agent is an older release that does not support podman containers: upgrade the agent";

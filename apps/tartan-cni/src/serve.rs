@@ -1,4 +1,4 @@
-//! The commands.
+//! The CNI commands: ADD, DEL, CHECK, GC, STATUS and VERSION.
 
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -14,10 +14,10 @@ use crate::environment::{self, Environment, PodArgs};
 use crate::failure::{Failure, code};
 use crate::{Served, ask, config, gc, netns, outcome, pod};
 
-/// How long a command may take.
+/// Maximum duration of one CNI command.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Does what the runtime asks for.
+/// Runs the command that the runtime set in `CNI_COMMAND`.
 pub(crate) fn command(environment: &Environment, text: &[u8], deadline: Instant) -> Served {
     match environment.command()? {
         "ADD" if config::is_paused(text) => Err(Failure::new(
@@ -92,23 +92,23 @@ fn attach(
     Ok(Some(outcome::result(conf.clone(), &added(&conf.socket, answer)?, path)))
 }
 
-/// A DEL needs no namespace, which may be gone, and says nothing; one that is done again is done. Nothing in the
-/// configuration that it has no use for, a previous result among it, can keep an address taken.
+/// Handles DEL, which is idempotent, prints nothing, and does not need the namespace (it may be gone). Unused configuration
+/// fields, such as `prevResult`, are not parsed, so an error in them cannot leak an address.
 fn del(environment: &Environment, text: &[u8], deadline: Instant) -> Served {
     let socket = config::socket(text)?;
     let key = environment.key()?;
     let pod = environment.pod_args().and_then(|args| pod::identity(&args, &key.container));
-    // The pod is only named in messages: a variable that is wrong must not keep an address taken.
+    // The pod name is only used in messages. An invalid `CNI_ARGS` must not fail the DEL and leak an address.
     let whom = pod.map_or_else(|_| format!("container {key}"), |pod| format!("pod {pod}"));
     detach(&socket, key, deadline).map(|()| None).map_err(|failure| failure.about(&whom))
 }
 
-/// Has the agent remove an interface. One that it does not know is removed.
+/// Asks the agent to remove an interface. Succeeds if the agent does not know the interface.
 pub(crate) fn detach(socket: &str, key: AttachmentKey, deadline: Instant) -> Result<(), Failure> {
     removed(ask::for_del(socket, Del { key }, deadline))
 }
 
-/// Has the agent remove what is left of an interface that is added next.
+/// Asks the agent to remove any leftovers of an interface that is about to be added.
 pub(crate) fn detach_before_add(socket: &str, key: AttachmentKey, deadline: Instant) -> Result<(), Failure> {
     removed(ask::for_del_before_add(socket, Del { key }, deadline))
 }
@@ -164,14 +164,14 @@ fn status(text: &[u8]) -> Served {
     ask::for_status(&conf.socket, conf.network).map(|()| None).map_err(unready)
 }
 
-/// The runtime asks this to find a version that both speak, so any version may ask.
+/// Handles VERSION. Accepts any `cniVersion`, because the runtime uses this command to find a version that both sides support.
 pub(crate) fn version(text: &[u8]) -> Served {
     let written = if text.trim_ascii().is_empty() { None } else { config::written_version(text)? };
     let version = written.unwrap_or_else(|| Version::NEWEST.as_str().into());
     Ok(Some(json!({"cniVersion": version, "supportedVersions": Version::ALL})))
 }
 
-/// What an agent did for an ADD.
+/// Parses the agent's answer to an ADD.
 pub(crate) fn added(socket: &str, answer: Value) -> Result<Added, Failure> {
     serde_json::from_value(answer).map_err(|error| {
         let msg = format!("invalid response from the agent at {socket}: {error}; check that the agent and this plugin are the \

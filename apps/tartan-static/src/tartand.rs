@@ -1,6 +1,6 @@
 //! `tartand`, to be linked statically.
 
-/// Read here and not in the library, so that a new commit compiles only this file again.
+/// The Git commit of this build. It is read here and not in the library, so that a new commit recompiles only this file.
 const COMMIT: &str = git_version::git_version!(
     args = ["--always", "--dirty", "--abbrev=8", "--exclude=*"],
     fallback = "unknown"

@@ -1,4 +1,4 @@
-//! What can be typed.
+//! The command-line arguments and subcommands of `tartan`.
 
 mod flows;
 mod migrate;
@@ -28,7 +28,7 @@ pub(crate) use migrate::Migrate;
 pub(crate) use policy::{ExplainArgs, Offline, PlanArgs, PolicyVerb, icmp};
 pub(crate) use setup::{Init, Join, NetworkVerb, SetupPlaces};
 
-/// The agent's configuration, unless another file is named.
+/// Default path of the agent's configuration file.
 pub(crate) const CONFIG: &str = "/etc/tartan/tartand.toml";
 
 /// Inspect and configure the container network of this node and its cluster.
@@ -54,7 +54,7 @@ pub(crate) struct Cli {
     pub(crate) verb: Verb,
 }
 
-/// What to do.
+/// The subcommands of `tartan`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     /// Show this node's health, and what is wrong
@@ -268,7 +268,7 @@ Examples:
         after_help = "Examples:\n  tartan import flannel net-conf.json\n  tartan import calico export/"
     )]
     Import {
-        /// Whose configuration it is
+        /// The network plugin to import from
         #[command(subcommand)]
         verb: ImportVerb,
     },
@@ -365,7 +365,7 @@ The package installs these scripts.")]
     Lab(Lab),
 }
 
-/// What can be asked of the BGP speaker.
+/// The subcommands of `tartan bgp`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum BgpVerb {
     /// List the routers that this node exchanges routes with, and why a session is not up
@@ -400,7 +400,7 @@ The output contains no passwords: replace PASSWORD with yours. Regenerate it aft
     },
 }
 
-/// What routers run.
+/// The router software for which `tartan bgp config` can generate a configuration.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum RouterSoftware {
     /// BIRD 2
@@ -409,7 +409,7 @@ pub(crate) enum RouterSoftware {
     Frr,
 }
 
-/// What can be imported.
+/// The subcommands of `tartan import`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ImportVerb {
     /// Convert Flannel's net-conf.json, or the value of /coreos.com/network/config in its etcd
@@ -442,7 +442,7 @@ Standard error reports each setting as kept, changed or without effect, and list
     },
 }
 
-/// How to leave a node as it was.
+/// The arguments of `tartan uninstall`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -485,7 +485,7 @@ pub(crate) struct Uninstall {
     pub(crate) package: bool,
 }
 
-/// What can be done with a node.
+/// The subcommands of `tartan node`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeVerb {
     /// Change a node's labels, which BGPPeer selectors match; other labels are kept
@@ -528,7 +528,7 @@ Examples:
     },
 }
 
-/// What to check.
+/// The subcommands of `tartan check`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Check {
     /// Probe the data path to the other nodes now, over IPv4 and IPv6, with small and full-size packets
@@ -547,10 +547,10 @@ pub(crate) enum Check {
 }
 
 impl Verb {
-    /// Refuses verbs that are about a machine, where kubectl has named a cluster and no node of it.
+    /// Rejects commands that do not work through `kubectl tartan`, or that need `--node` there.
     ///
     /// # Errors
-    /// With what to do instead.
+    /// Returns a usage error that says what to do instead.
     pub(crate) fn check_for_cluster(&self, shared: &Shared) -> Result<(), Usage> {
         let instead = match self {
             Verb::Init(_) | Verb::Join(_) => {
@@ -578,7 +578,7 @@ impl Verb {
         Err(Usage(instead.into()))
     }
 
-    /// Refuses commands that are not for a whole lab or for hosts that `ssh` reaches, instead of picking a node.
+    /// Rejects commands that cannot run on a whole lab or on the hosts of `--ssh`, instead of picking a node for them.
     pub(crate) fn check_for_many(&self, shared: &Shared) -> Result<(), Usage> {
         let error = match self {
             Verb::Denied { follow: true, .. }
@@ -620,7 +620,7 @@ impl Verb {
     }
 }
 
-/// Reads an address as the prefix that holds nothing else.
+/// Parses a prefix, or a single address as a /32 or /128 prefix.
 fn prefix_or_address(text: &str) -> Result<Cidr, String> {
     let prefix: Result<Cidr, AddressError> =
         text.parse::<IpAddr>().map_or_else(|_| text.parse(), |address| Ok(Cidr::host(address)));

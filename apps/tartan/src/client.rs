@@ -1,4 +1,4 @@
-//! Reaches agents: by their socket, through `kubectl`, or through `ssh`.
+//! Clients that reach agents through a local socket, `kubectl` or `ssh`.
 
 pub(crate) mod agent;
 pub(crate) mod fleet;

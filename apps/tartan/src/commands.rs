@@ -1,4 +1,4 @@
-//! The commands, each in a module of its own, and the function that runs the one that was typed.
+//! The subcommands, each in its own module, and the function that dispatches to them.
 
 pub(crate) mod apply;
 pub(crate) mod bundle;
@@ -52,10 +52,10 @@ use inspect::{exit_code, findings, rows, sections};
 use mesh::{EncryptionVerb, MeshVerb};
 use policy::{Graph, Matrix};
 
-/// Does what was typed.
+/// Runs the subcommand given on the command line.
 ///
 /// # Errors
-/// With what is wrong, where, and what to do.
+/// Returns the command's error, whose message is meant for the user.
 pub(crate) fn run(cli: Cli, commit: &str) -> Result<ExitCode> {
     let Cli { shared, verb } = cli;
     // The default hosts do not apply to commands that work on one machine only.
@@ -185,7 +185,7 @@ pub(crate) fn run(cli: Cli, commit: &str) -> Result<ExitCode> {
             return delete::leave(&shared, name, force, Prompt::new(yes));
         }
         Verb::Check { what: None } => {
-            // A lab's nodes have no machine of their own, and those of a cluster are others.
+            // Check this machine only if the agent is local. Lab nodes are not separate machines, and cluster nodes are remote.
             let is_here = shared.lab.is_none() && !shared.selects_many() && shared.cluster.is_none();
             return findings(&shared, move |agent: &Agent| {
                 check::node(agent, is_here.then_some(Path::new("/")))
@@ -221,7 +221,7 @@ fn bundle(shared: &Shared, file: &Path, config: PathBuf, log: Option<PathBuf>) -
     }
     let socket = shared.socket()?;
     let agent = Agent::Socket(socket.clone());
-    // A lab's agent has its files beside its socket, and a namespace of its own.
+    // A lab agent keeps its files in the folder of its socket, and has its own network namespace.
     let place = match (&shared.lab, &shared.node, socket.parent()) {
         (Some(lab), Some(node), Some(folder)) => Place {
             config: folder.join("tartand.toml"),
@@ -245,7 +245,7 @@ fn bundle(shared: &Shared, file: &Path, config: PathBuf, log: Option<PathBuf>) -
     })
 }
 
-/// What is asked of policies as a whole.
+/// Runs a subcommand of `tartan policy`.
 fn policies(shared: &Shared, verb: PolicyVerb) -> Result<ExitCode> {
     let agent = || agent(shared);
     match verb {

@@ -1,4 +1,4 @@
-//! Starts the plugin against an agent that gives prepared answers.
+//! Test harness that runs the plugin against a mock agent with prepared answers.
 
 use std::fs;
 use std::io::Write;
@@ -15,14 +15,14 @@ use tartan_api::rpc::{Answer, Failure, FailureCode, Request};
 use tartan_rpc::{Client, Handler, Server, Serving};
 use tempfile::TempDir;
 
-/// What came of a run.
+/// Exit code and standard output of one run of the plugin.
 pub(crate) struct Ran {
     pub(crate) code: i32,
     pub(crate) stdout: String,
 }
 
 impl Ran {
-    /// The error's code and message.
+    /// Asserts that the plugin failed, and returns the CNI error code and message.
     pub(crate) fn error(&self) -> (u64, String) {
         assert_eq!(self.code, 1, "{}", self.stdout);
         let error: Value = serde_json::from_str(&self.stdout).unwrap();
@@ -30,7 +30,7 @@ impl Ran {
     }
 }
 
-/// A call of the plugin.
+/// Environment variables and standard input for one run of the plugin.
 pub(crate) struct Call {
     variables: Vec<(&'static str, String)>,
     input: Vec<u8>,
@@ -70,27 +70,27 @@ impl Call {
         self.run_from(Path::new(PLUGIN))
     }
 
-    /// Runs a copy of the plugin.
+    /// Runs the copy of the plugin at the given path.
     pub(crate) fn run_from(self, plugin: &Path) -> Ran {
         run(Command::new(plugin).env_clear().envs(self.variables), &self.input)
     }
 }
 
-/// The program.
+/// Path of the plugin's executable.
 pub(crate) const PLUGIN: &str = env!("CARGO_BIN_EXE_tartan-cni");
 
-/// Starts it with this on standard input. It says nothing on standard error, which podman shows to people.
+/// Runs the command with `input` on standard input. Asserts that standard error is empty, because podman shows it to the user.
 pub(crate) fn run(command: &mut Command, input: &[u8]) -> Ran {
     let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = piped.spawn().unwrap();
-    // A plugin that has read enough closes its end.
+    // Ignore write errors: the plugin closes the pipe when the input exceeds its size limit.
     child.stdin.take().unwrap().write_all(input).ok();
     let output = child.wait_with_output().unwrap();
     assert_eq!(String::from_utf8_lossy(&output.stderr), "");
     Ran { code: output.status.code().unwrap(), stdout: String::from_utf8(output.stdout).unwrap() }
 }
 
-/// Gives prepared answers, and remembers what it was asked.
+/// Request handler of the mock agent. Returns prepared answers and records the requests.
 struct Prepared {
     answer: Box<dyn Fn(&Request) -> Answer + Send + Sync>,
     asked: Mutex<Vec<(Request, Option<u64>)>>,
@@ -112,19 +112,19 @@ pub(crate) struct Agent {
 }
 
 impl Agent {
-    /// Gives one answer to everything.
+    /// Starts a mock agent that gives the same answer to every request.
     pub(crate) fn answering(answer: Answer) -> Agent {
         Agent::choosing(move |_| answer.clone())
     }
 
-    /// Answers by what it is asked.
+    /// Starts a mock agent that computes each answer from the request.
     pub(crate) fn choosing(answer: impl Fn(&Request) -> Answer + Send + Sync + 'static) -> Agent {
         let folder = tempfile::tempdir().unwrap();
         let (handler, serving) = serve(answer, &folder.path().join("tartand.sock"));
         Agent { folder, handler, _serving: serving }
     }
 
-    /// Begins to answer at a socket now.
+    /// Starts a mock agent on the given socket path.
     pub(crate) fn answering_at(answer: Answer, socket: &Path) -> Agent {
         let (handler, serving) = serve(move |_| answer.clone(), socket);
         Agent { folder: tempfile::tempdir().unwrap(), handler, _serving: serving }
@@ -174,7 +174,7 @@ pub(crate) fn added() -> Answer {
     }))
 }
 
-/// A network namespace of its own, as long as this lives.
+/// A new network namespace that exists until this value is dropped.
 pub(crate) struct Netns {
     path: PathBuf,
     pub(crate) inode: u64,

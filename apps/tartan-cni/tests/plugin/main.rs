@@ -1,5 +1,5 @@
-//! The plugin as a runtime starts it, against an agent that gives prepared answers.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test ends at what it did not expect")]
+//! Tests that run the plugin as a container runtime does, against a mock agent with prepared answers.
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests may panic on unexpected values")]
 
 mod harness;
 mod podman;
@@ -236,7 +236,7 @@ fn add_tells_the_agent_who_and_where() {
     let (agent, netns) = (Agent::answering(added()), Netns::new());
     let mut conf = agent.conf("1.0.0");
     conf["args"] = json!({"cni": {"labels": [{"key": "app", "value": "web"}]}});
-    // As containerd writes it.
+    // containerd capitalizes the field names like this.
     conf["runtimeConfig"] = json!({
         "portMappings": [{"HostPort": 8080, "ContainerPort": 80, "Protocol": "tcp", "HostIP": ""}],
         "bandwidth": {"IngressRate": 10_000_000, "IngressBurst": 4_294_967_295_u32, "EgressRate": 0, "EgressBurst": 0},
@@ -362,7 +362,7 @@ fn input_that_is_no_configuration_is_refused() {
         format!("{{\"cniVersion\":\"1.0.0\",\"name\":\"x\",\"type\":\"y\",\"{key}\":{{\"ips\":{nested}}}}}")
     };
     assert_eq!(run(deep("prevResult").into()).0, 6);
-    // What is not ours is skipped without recursion; the next complaint is that of a whole configuration.
+    // Unknown keys are skipped without recursion, so parsing succeeds and the next error is the missing `CNI_NETNS`.
     let (code, msg) = run(deep("other").into());
     assert!(code == 4 && msg.contains("CNI_NETNS"), "{code} {msg}");
     let (code, msg) = run(format!("{{\"x\":\"{}\"}}", "y".repeat(10 << 20)).into());
@@ -449,7 +449,7 @@ fn an_agent_that_hangs_up_is_to_be_tried_again() {
     std::thread::sleep(Duration::from_millis(10));
     let netns = Netns::new();
     let call = Call::new("ADD", &conf("1.0.0", socket.to_str().unwrap())).with("CNI_NETNS", netns.text());
-    // It may have been done, so it is not asked for twice.
+    // The agent may have completed the ADD, so the plugin does not send it again.
     let (code, msg) = call.run().error();
     assert!(code == 11 && msg.starts_with("pod team/web-0: the agent at "), "{code} {msg}");
 }

@@ -1,4 +1,4 @@
-//! The program as podman 5 starts it.
+//! Tests that run the plugin as podman 5 does.
 
 use std::path::Path;
 use std::process::Command;
@@ -15,7 +15,7 @@ fn call(words: &[&str], input: &Value) -> Ran {
     run(Command::new(PLUGIN).env_clear().args(words), input.to_string().as_bytes())
 }
 
-/// The reason of a refusal.
+/// Asserts that the plugin failed, and returns its error message.
 #[track_caller]
 fn error(ran: &Ran) -> String {
     assert_eq!(ran.code, 1, "{}", ran.stdout);
@@ -24,7 +24,7 @@ fn error(ran: &Ran) -> String {
     answer["error"].as_str().unwrap().into()
 }
 
-/// What podman 5.4.2 writes for `podman run --name web --network tartan --rm busybox ip address`.
+/// Returns the JSON that podman 5.4.2 sends for `podman run --name web --network tartan --rm busybox ip address`.
 fn container(socket: &Path) -> Value {
     json!({
         "container_id": "d269f6", "container_name": "web", "port_mappings": null,
@@ -85,7 +85,7 @@ fn setup_removes_what_was_and_adds() {
     assert_eq!((add.pod.to_string().as_str(), add.network.as_str()), ("default/web", "blue"));
 }
 
-/// As after a boot, when not even the socket's folder is there. A DEL of CNI would have given up by then.
+/// Simulates a boot, when not even the socket's folder exists yet. The agent starts later than a CNI DEL would wait.
 #[test]
 fn setup_waits_for_the_first_agent() {
     let folder = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! CHECK, GC, what an ADD may ask for, and an agent that is away.
+//! Tests of CHECK, GC, the options of ADD, and the plugin's behavior while the agent is down.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -138,7 +138,7 @@ fn gc_without_a_list_or_with_a_wrong_one_takes_nothing_away() {
     assert!(agent.asked().is_empty());
 }
 
-/// An upgrade replaces the plugin first.
+/// An upgrade replaces the plugin first, so a new plugin must work with an older agent.
 #[test]
 fn an_agent_of_before_is_asked_without_the_uid() {
     let unknown = |field: &str| {
@@ -159,7 +159,7 @@ fn an_agent_of_before_is_asked_without_the_uid() {
     let asked = agent.asked();
     assert_eq!(asked.len(), 2);
     assert!(asked.iter().all(|(_, inode)| *inode == Some(netns.inode)));
-    // A pod that asks for a port of the node does not start without it.
+    // The ADD must fail if the pod requests a host port and the agent does not support host ports.
     conf["runtimeConfig"] =
         json!({"portMappings": [{"hostPort": 8080, "containerPort": 80, "protocol": "tcp"}]});
     let (code, msg) = add(&conf).error();
@@ -222,7 +222,7 @@ fn an_interface_of_a_plugin_before_is_not_made_again() {
     assert_eq!(code, 7);
     insta::assert_snapshot!(msg, @"pod team/web-0: prevResult: interfaces[1]: an earlier plugin already created eth0 in this container; remove one of the two plugins from the list");
     assert!(agent.asked().is_empty());
-    // Another container's interface of that name is no matter.
+    // An interface with the same name in another container is no conflict.
     conf["prevResult"]["interfaces"][1]["sandbox"] = "/run/netns/other".into();
     assert_eq!(Call::new("ADD", &conf).with("CNI_NETNS", netns.text()).run().code, 0);
 }
@@ -253,7 +253,7 @@ fn status_succeeds_while_the_agent_is_down_or_silent() {
 #[test]
 fn an_agent_that_restarts_is_waited_for() {
     let folder = tempfile::tempdir().unwrap();
-    // Not even its folder is there.
+    // The socket's folder does not exist yet either.
     let socket = folder.path().join("run/tartand.sock");
     let conf = conf("1.1.0", socket.to_str().unwrap());
     let netns = Netns::new();
@@ -281,7 +281,7 @@ fn an_agent_that_stays_away_is_not_waited_for_for_ever() {
         let answer = Call::new(command, &conf).run().error();
         (answer, start.elapsed())
     };
-    // Each is given time for a restart, and what a runtime calls many times in a row less than an ADD.
+    // DEL waits long enough for an agent restart, but less than ADD, because runtimes send many DELs in a row.
     let ((code, msg), del) = timed("DEL");
     assert!(del > Duration::from_millis(2500), "{del:?}");
     assert!(del < Duration::from_secs(9), "{del:?}");
@@ -289,7 +289,7 @@ fn an_agent_that_stays_away_is_not_waited_for_for_ever() {
     insta::assert_snapshot!(msg, @r#"pod team/web-0: cannot reach the agent at /nonexistent/s: No such file or directory; is tartand running? start it with `systemctl start tartand`, or see why its pod does not run: kubectl --namespace tartan-system get pods; or correct "socket" in the network configuration"#);
 }
 
-/// The runtime is done with the pod, and the next agent removes its interface.
+/// The DEL succeeds so that the runtime can finish deleting the pod. The next agent removes the interface.
 #[test]
 fn a_del_without_an_agent_is_left_for_the_next_one() {
     let folder = tempfile::tempdir().unwrap();
@@ -301,7 +301,8 @@ fn a_del_without_an_agent_is_left_for_the_next_one() {
     assert_eq!(del.key.to_string(), "c0ffee/eth0");
 }
 
-/// Runs a DEL by an installed plugin, while the agent is about to end. `meanwhile` gets the plugin's file at each question.
+/// Runs a DEL with a temporary copy of the plugin, against an agent that is shutting down. `meanwhile` is called with the
+/// copy's path on each request.
 fn del_while(meanwhile: impl Fn(&Path) + Send + Sync + 'static) -> (Ran, Agent) {
     let folder = tempfile::tempdir().unwrap();
     let plugin = folder.path().join("tartan-cni");
@@ -314,8 +315,8 @@ fn del_while(meanwhile: impl Fn(&Path) + Send + Sync + 'static) -> (Ran, Agent) 
     (Call::new("DEL", &agent.conf("1.1.0")).run_from(&plugin), agent)
 }
 
-/// Puts a new file of the plugin there. Another process writes it: a child of this one could inherit it open for writing, and
-/// then nobody may execute it (execve(2), ETXTBSY).
+/// Installs a new copy of the plugin at this path. `cp` writes the file, because a child of this process could inherit a
+/// descriptor that is open for writing, which makes execve(2) fail with ETXTBSY.
 fn install(plugin: &Path) {
     let new = plugin.with_extension("new");
     assert!(Command::new("cp").arg(PLUGIN).arg(&new).status().unwrap().success());
@@ -337,7 +338,7 @@ fn a_del_that_outlives_an_upgrade_is_left_for_the_next_agent() {
     assert_eq!((ran.code, DelQueue::beside(&agent.socket()).list().len()), (0, 1));
 }
 
-/// podman and nerdctl start a container again under its id.
+/// podman and nerdctl restart a container under the same ID, so an old queued DEL would delete the new interface.
 #[test]
 fn a_del_that_was_left_does_not_meet_the_next_interface() {
     let (agent, netns) = (Agent::answering(added()), Netns::new());
@@ -360,7 +361,7 @@ fn a_del_that_an_agent_refuses_is_left_to_the_runtime() {
     assert!(DelQueue::beside(Path::new(conf["socket"].as_str().unwrap())).list().is_empty());
 }
 
-/// An agent that ends before it answers may not have removed the interface.
+/// An agent that exits before it answers may not have removed the interface.
 #[test]
 fn a_del_without_an_answer_stays_for_the_next_agent() {
     let folder = tempfile::tempdir().unwrap();

@@ -93,7 +93,7 @@ pub(crate) struct UiArgs {
     pub(crate) no_open: bool,
 }
 
-/// Selects the traffic that a command learns from.
+/// Options that select the observed traffic that a command analyzes.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct ObservedArgs {
     /// Only use connections that were open within this time, such as 30m or 7d [default: all]

@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-/// Which nodes move, and in which direction.
+/// The arguments of `migrate`: the nodes to migrate, and the direction.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -13,7 +13,7 @@ use super::{ObservedArgs, PromoteArgs, SuggestArgs, UnusedArgs};
 use crate::commands::lab::OneFamily;
 use crate::input::usage::Usage;
 
-/// A connection that is asked about.
+/// The arguments of `explain`, which describe the connection to evaluate.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -65,11 +65,11 @@ pub(crate) struct ExplainArgs {
     pub(crate) probe: bool,
 }
 
-/// An end of a connection as it was typed.
+/// A client or server as given on the command line, before `--namespace` is applied.
 #[derive(Debug, Clone)]
 pub(crate) struct Typed<T> {
     end: T,
-    /// A pod is in the namespace that the text says.
+    /// True if the argument includes a namespace, as in `shop/web`.
     has_namespace: bool,
 }
 
@@ -81,7 +81,7 @@ impl<T: FromStr> FromStr for Typed<T> {
 }
 
 impl Typed<Party> {
-    /// The end, with this namespace if it is a pod without one.
+    /// Returns the client or server. A pod that was given without a namespace is placed in `namespace`.
     pub(crate) fn within(self, namespace: Option<&Name>) -> Party {
         match (self.end, namespace.filter(|_| !self.has_namespace)) {
             (Party::Pod(pod), Some(namespace)) => Party::Pod(PodName { namespace: namespace.clone(), ..pod }),
@@ -91,20 +91,20 @@ impl Typed<Party> {
 }
 
 impl Typed<Target> {
-    /// Returns the DNS name that the text stands for, unless a pod has it.
+    /// Returns the argument as a DNS name, if it contains a dot and no namespace. A pod with the same name takes precedence.
     pub(crate) fn dns_name(&self) -> Option<tartan_model::DomainName> {
         let Party::Pod(PodName { name, .. }) = &self.end.party else { return None };
         name.as_str().parse().ok().filter(|_| !self.has_namespace && name.as_str().contains('.'))
     }
 
-    /// Returns the server, with this namespace if it is a pod without one.
+    /// Returns the server. A pod that was given without a namespace is placed in `namespace`.
     pub(crate) fn within(self, namespace: Option<&Name>) -> Target {
         let Target { party, port } = self.end;
         Target { party: Typed { end: party, has_namespace: self.has_namespace }.within(namespace), port }
     }
 }
 
-/// What is to be compared.
+/// The arguments of `plan`.
 #[derive(Debug, Default, Args)]
 #[command(group = clap::ArgGroup::new("traffic").args(["since", "flows"]).multiple(true).requires("files"))]
 #[command(after_help = "\
@@ -145,7 +145,7 @@ pub(crate) struct PlanArgs {
     pub(crate) to: Option<PathBuf>,
 }
 
-/// What can be asked of policies as a whole.
+/// The subcommands of `tartan policy`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum PolicyVerb {
     /// Find probable mistakes in policies; exit code 1 if there are any
@@ -234,7 +234,7 @@ impl GraphArgs {
     }
 }
 
-/// Objects that are asked instead of an agent.
+/// The option to analyze objects from files instead of querying an agent.
 #[derive(Debug, Args)]
 pub(crate) struct Offline {
     /// Analyze these objects instead of querying an agent: a file, a directory, or - for standard input. Pods come from Pod
@@ -243,7 +243,7 @@ pub(crate) struct Offline {
     pub(crate) files: Vec<PathBuf>,
 }
 
-/// Reads a type of ICMP messages, and a code if there is one.
+/// Parses an ICMP `TYPE[/CODE]`. The code defaults to 0.
 pub(crate) fn icmp(text: &str) -> Result<(u8, u8), String> {
     let (kind, code) = text.split_once('/').unwrap_or((text, "0"));
     let both = kind.parse().ok().zip(code.parse().ok());

@@ -1,4 +1,4 @@
-//! What can be typed to set up a machine, or to have it join others.
+//! The arguments of `init`, `join` and `network`.
 
 use std::path::PathBuf;
 
@@ -8,7 +8,7 @@ use tartan_objects::network::{FastPath, Preset};
 
 use crate::input::usage::preset;
 
-/// How to set up a machine.
+/// The arguments of `tartan init`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -43,7 +43,7 @@ pub(crate) struct Init {
     pub(crate) places: SetupPlaces,
 }
 
-/// How to join a cluster.
+/// The arguments of `tartan join`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -95,7 +95,7 @@ pub(crate) enum NetworkVerb {
     },
 }
 
-/// Where the files are that a setup writes.
+/// Paths of the files that `init` and `join` write.
 #[derive(Debug, Args)]
 pub(crate) struct SetupPlaces {
     /// The agent's configuration [default: /etc/tartan/tartand.toml]

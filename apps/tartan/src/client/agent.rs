@@ -1,4 +1,4 @@
-//! Asking the agent and reading its answer.
+//! Sends requests to one agent and parses its answers.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,28 +17,30 @@ use crate::client::older_agent;
 use crate::client::ssh::SshHost;
 use crate::output::waiting::waiting_for;
 
-/// How long an answer may take.
+/// Maximum time to wait for the agent's answer.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Files of applications have Services, and only policies that name one need it. Agents of earlier releases know neither.
+/// The object kind Service, which needs special handling. Application manifests contain Services, but only policies that refer
+/// to a Service need them. Older agents support neither Services nor such policies.
 pub(crate) const SERVICE: ObjectKind = ObjectKind::Policy(PolicyObjectKind::Service);
 
-/// The agent that is asked.
+/// An agent, and the transport that reaches it.
 #[derive(Debug, Clone)]
 pub(crate) enum Agent {
-    /// The one of this machine, or of a lab's node, at this socket.
+    /// The agent of this machine or of a lab node, reached through this Unix socket.
     Socket(PathBuf),
-    /// The one of a node in Kubernetes.
+    /// The agent of a Kubernetes node, reached through `kubectl exec`.
     Pod(AgentPod),
-    /// The one of another machine.
+    /// The agent of another machine, reached through `ssh`.
     Ssh(SshHost),
 }
 
 impl Agent {
-    /// The answer to a request.
+    /// Sends a request and returns the parsed answer.
     ///
     /// # Errors
-    /// [`tartan_rpc::RpcError`] when there is none, [`tartan_api::rpc::Failure`] when it is a refusal.
+    /// Returns [`tartan_rpc::RpcError`] if the agent does not answer, and [`tartan_api::rpc::Failure`] if it rejects the
+    /// request.
     pub(crate) fn ask<T: DeserializeOwned>(&self, request: &Request) -> Result<T> {
         match self.answer(request)? {
             Answer::Ok(value) => self.read(older_agent::completed(request, value)),
@@ -61,10 +63,11 @@ impl Agent {
         }
     }
 
-    /// Waits until all running nodes have in their kernels what is in the store, and warns of the nodes that are down.
+    /// Waits until all running nodes have applied the store's contents to their kernels. Prints a warning for each node that is
+    /// down.
     ///
     /// # Errors
-    /// As [`Agent::ask`], and when a node that still answers does not confirm.
+    /// Fails like [`Agent::ask`], and also if a reachable node does not confirm.
     pub(crate) fn wait_for_all(&self) -> Result<()> {
         let down: Vec<String> =
             waiting_for("all live nodes to apply the change", || match self.ask(&Request::Confirm) {
@@ -82,13 +85,13 @@ impl Agent {
         Ok(())
     }
 
-    /// Asks what becomes of a connection.
+    /// Asks the agent for the verdict on a connection, with the reasons.
     ///
     /// # Errors
-    /// As [`Agent::ask`], and when the agent does not know a part of the question.
+    /// Fails like [`Agent::ask`], and also if the agent is too old for a source port, ICMP type or HTTP request in the query.
     pub(crate) fn explain(&self, asked: &Explain) -> Result<Explanation> {
         let answer: Value = self.ask(&Request::Explain(asked.clone()))?;
-        // Agents of release 0.1.0 pass over these parts, and answer without this key.
+        // Agents of release 0.1.0 silently ignore these fields. Their answers can be recognized by the missing key `calls`.
         let has_new_parts = asked.source_port.is_some() || asked.icmp.is_some() || asked.http.is_some();
         if has_new_parts && answer.get("calls").is_none() {
             let message = format!(
@@ -101,7 +104,8 @@ impl Agent {
         self.read(answer)
     }
 
-    /// The paths to a prefix and to its parts. Of a single address, those to all prefixes that it is in.
+    /// Returns the BGP routes to a prefix and its subnets. For a single address, returns the routes to all prefixes that
+    /// contain it.
     pub(crate) fn bgp_routes(&self, range: Option<Cidr>) -> Result<Vec<BgpRouteRow>> {
         let Some(address) = range.filter(|range| range.length() == range.family().bits()) else {
             return self.ask(&Request::BgpRoutes { range });
@@ -114,15 +118,16 @@ impl Agent {
     /// Returns the pods' interfaces on all nodes.
     ///
     /// # Errors
-    /// As [`Agent::ask`].
+    /// Fails like [`Agent::ask`].
     pub(crate) fn all_endpoints(&self) -> Result<Vec<ClusterEndpointRow>> {
         self.ask_if_known(&Request::AllEndpoints, "cannot list the pods of other nodes")
     }
 
-    /// Asks what agents of earlier releases do not know. `lack` completes the message for that case.
+    /// Sends a request that older agents do not support. For such an agent, `lack` completes the error message "… runs an older
+    /// release, which …".
     ///
     /// # Errors
-    /// As [`Agent::ask`].
+    /// Fails like [`Agent::ask`].
     pub(crate) fn ask_if_known<T: DeserializeOwned>(&self, request: &Request, lack: &str) -> Result<T> {
         self.ask(request).map_err(|error| match older_agent::is_unknown_request(&error) {
             true => {
@@ -134,10 +139,11 @@ impl Agent {
         })
     }
 
-    /// Asks a question about objects. An agent of an earlier release cannot read a request with a Service: it gets the others.
+    /// Sends a request that contains objects. If an older agent cannot parse it because of a Service, sends it again without
+    /// the Services.
     ///
     /// # Errors
-    /// As [`Agent::ask`].
+    /// Fails like [`Agent::ask`].
     pub(crate) fn ask_about<T: DeserializeOwned>(
         &self,
         objects: Vec<Object>,
@@ -153,10 +159,10 @@ impl Agent {
         }
     }
 
-    /// The answer to a request, also if it is a refusal.
+    /// Sends a request and returns the raw answer, which may be an error answer.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if the agent does not answer.
     pub(crate) fn answer(&self, request: &Request) -> Result<Answer> {
         match self {
             Agent::Socket(socket) => Ok(tartan_rpc::call(socket, request, None, TIMEOUT)?),

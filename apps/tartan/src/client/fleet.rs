@@ -1,4 +1,4 @@
-//! The agents that a command about the whole cluster asks: those of a lab, of Kubernetes, or of hosts that `ssh` reaches.
+//! Queries all agents of a cluster: those of a lab, of Kubernetes, or of hosts reached through `ssh`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError, Weak, mpsc};
@@ -19,11 +19,11 @@ use crate::output::say;
 /// How long an agent may take to answer a command that runs once.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) const NO_AGENT: &str = "no agent is running";
-/// The number of agents that are asked at once. Each request may run a process.
+/// Maximum number of agents that are queried in parallel. Each request may start a process.
 const AT_ONCE: usize = 32;
 /// How long the search for one agent waits for an answer before it also asks the next agent.
 const NEXT_AGENT_DELAY: Duration = Duration::from_secs(2);
-/// How long a list of agents is used. In Kubernetes, making it takes three calls of kubectl.
+/// How long the list of agents is cached. In Kubernetes, building the list takes three kubectl calls.
 const LIST_LIFETIME: Duration = Duration::from_secs(10);
 
 enum Members {
@@ -44,13 +44,13 @@ pub(crate) struct Fleet {
     overdue: Mutex<BTreeMap<String, Weak<()>>>,
 }
 
-/// What the agents of a [`Fleet`] have answered.
+/// The answers and errors of the agents in a [`Fleet`].
 pub(crate) struct Replies<T> {
-    /// By the name of the node or host.
+    /// The answers, each with the name of its node or host.
     pub(crate) by_node: Vec<(String, T)>,
     /// The first agent that has answered.
     pub(crate) first: Option<Arc<Agent>>,
-    /// The errors of the others, by the name of the node or host.
+    /// The errors of the agents that gave no answer, by node or host name.
     pub(crate) errors: BTreeMap<String, anyhow::Error>,
 }
 
@@ -73,7 +73,7 @@ pub(crate) fn agent(shared: &Shared) -> Result<Agent> {
     }
 }
 
-/// Returns the agent of a node, or `None` if the flags do not reach it.
+/// Returns the agent of a node, or `None` if the command-line flags give no way to reach it.
 pub(crate) fn agent_of_node(shared: &Shared, node: &NodeName) -> Result<Option<Agent>> {
     Ok(match (&shared.cluster, &shared.lab) {
         (Some(cluster), _) => Some(Agent::Pod(cluster.agent_pod(Some(node.as_str()))?)),
@@ -121,8 +121,8 @@ impl Fleet {
         self.find(None)?.ok_or_else(|| unavailable("there are no nodes".into()))
     }
 
-    /// Returns the first agent that answers, and whose node has this name if one is given. If there is none, fails if
-    /// any agent did not answer.
+    /// Returns the first agent that answers. If `node` is given, only that node's agent counts. If no agent matches, returns
+    /// `None`, or an error if some agent did not answer.
     fn find(&self, node: Option<&NodeName>) -> Result<Option<(String, Agent)>> {
         let mut unasked = self.agents()?.into_iter().filter_map(|(name, agent)| Some((name, agent.ok()?)));
         let ((sender, answers), mut pending, mut first_error) = (mpsc::channel(), BTreeSet::new(), None);
@@ -164,7 +164,7 @@ impl Fleet {
         self.agents().map(drop)
     }
 
-    /// Asks all agents.
+    /// Calls `ask` for all agents in parallel, and collects the answers and errors.
     ///
     /// # Errors
     /// Fails if the agents cannot be listed.
@@ -240,7 +240,7 @@ impl Fleet {
                 }
                 let (running, absent) = kubectl.agents_and_absent()?;
                 if running.is_empty() && absent.is_empty() {
-                    // Fails with advice.
+                    // There are no agents, so this call fails with an error that tells the user what to do.
                     kubectl.agent_pod(None)?;
                 }
                 let running =
@@ -255,7 +255,7 @@ impl Fleet {
 }
 
 impl<T> Replies<T> {
-    /// Returns why each of the other nodes did not answer.
+    /// Returns the reason for each node that did not answer.
     pub(crate) fn missing(&self) -> BTreeMap<String, String> {
         let reason = |(node, error): (&String, &anyhow::Error)| {
             let text = format!("{error:#}");

@@ -1,7 +1,7 @@
-//! `kubectl tartan`: the same verbs for the nodes of a Kubernetes cluster, from a workstation.
+//! `kubectl tartan`: runs the commands of `tartan` against the nodes of a Kubernetes cluster, from a workstation.
 //!
-//! Each question goes by `kubectl exec` to the `tartan` in the pod of a node's agent, so that it takes the caller's own rights and
-//! no open port.
+//! Each request goes through `kubectl exec` to the `tartan` program in the agent's pod, so it uses the user's own permissions
+//! and needs no open port.
 
 mod absent;
 mod agents;
@@ -16,18 +16,18 @@ pub(crate) use agents::AgentPod;
 
 /// The namespace of the agents in the manifest.
 pub(crate) const NAMESPACE: &str = "tartan-system";
-/// Flags that kubectl has, too: with the word for their value, and what they say.
+/// The flags that are passed on to kubectl, each as name, value placeholder and help text.
 const FLAGS: [(&str, &str, &str); 2] =
     [("context", "NAME", "The kubeconfig context to use"), ("kubeconfig", "FILE", "The kubeconfig file")];
 
-/// kubectl, with the flags that say which cluster.
+/// Runs kubectl with the flags that select the cluster.
 #[derive(Debug, Clone)]
 pub(crate) struct Kubectl {
     flags: Vec<String>,
 }
 
 impl Kubectl {
-    /// Adds the flags that say which cluster.
+    /// Adds `--context` and `--kubeconfig` to the command line.
     pub(crate) fn add_flags(command: clap::Command) -> clap::Command {
         let flag = |(name, value, help): (&'static str, &'static str, &'static str)| {
             Arg::new(name).long(name).value_name(value).help(help).global(true)
@@ -36,7 +36,7 @@ impl Kubectl {
         command.mut_arg("node", |node| node.help("Query only this node's agent [default: all nodes]"))
     }
 
-    /// Reads these flags.
+    /// Takes `--context` and `--kubeconfig` from the parsed command line.
     pub(crate) fn from_matches(matches: &mut ArgMatches) -> Kubectl {
         let flag = |(name, ..): (&str, &str, &str)| {
             matches.remove_one::<String>(name).map(|value| format!("--{name}={value}"))
@@ -44,20 +44,20 @@ impl Kubectl {
         Kubectl { flags: FLAGS.into_iter().filter_map(flag).collect() }
     }
 
-    /// Whether kubectl knows which cluster is meant: by a flag, by its current context, or by the pod that it runs in. This
-    /// connects to none.
+    /// Returns true if a cluster is selected by a flag, by kubectl's current context, or by running inside a pod. Does not
+    /// contact the cluster.
     pub(crate) fn is_known(&self) -> bool {
         let is_in_pod = std::env::var_os("KUBERNETES_SERVICE_HOST").is_some();
         is_in_pod || !self.flags.is_empty() || self.run(&["config", "current-context"], &[]).is_ok()
     }
 
-    /// Runs it, and returns what it prints.
+    /// Runs kubectl and returns its standard output.
     pub(crate) fn run(&self, words: &[&str], input: &[u8]) -> Result<Vec<u8>, Failure> {
         let name = format!("kubectl {}", words.first().copied().unwrap_or_default());
         crate::client::subprocess::output(Command::new("kubectl").args(&self.flags).args(words), input, &name)
     }
 
-    /// Returns objects as JSON.
+    /// Runs `kubectl get` and returns the output as JSON.
     pub(crate) fn get(&self, words: &[&str]) -> Result<Value, Failure> {
         let text = self.run(&[["get", "--output=json"].as_slice(), words].concat(), &[])?;
         serde_json::from_slice(&text).map_err(|error| Failure {
@@ -66,7 +66,7 @@ impl Kubectl {
         })
     }
 
-    /// Returns the objects of a list.
+    /// Runs `kubectl get` and returns the items of the resulting list.
     pub(crate) fn list(&self, words: &[&str]) -> Result<Vec<Value>, Failure> {
         let mut list = self.get(words)?;
         Ok(list.get_mut("items").and_then(Value::as_array_mut).map(std::mem::take).unwrap_or_default())

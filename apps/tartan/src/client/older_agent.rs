@@ -1,9 +1,10 @@
-//! Reads the answers of older agents: recognizes what they do not know, and adds the fields that they do not send.
+//! Compatibility with older agents: recognizes their errors for unsupported requests, and fills in the fields that they do not
+//! send.
 
 use serde_json::{Value, json};
 use tartan_api::rpc::{Failure, Request};
 
-/// Returns the answer with the missing fields derived from those that it has.
+/// Fills in the fields that an older agent's answer lacks, deriving them from the older fields.
 pub(crate) fn completed(request: &Request, mut answer: Value) -> Value {
     match request {
         Request::Status => {
@@ -46,12 +47,13 @@ pub(crate) fn has_unknown_object(error: &anyhow::Error) -> bool {
     says(error, "untagged enum Object")
 }
 
-/// Whether an agent has refused a request because it does not know Services.
+/// Returns true if an agent has refused a request because it does not support Services.
 pub(crate) fn knows_no_services(error: &anyhow::Error) -> bool {
     says(error, "unknown variant `Service`")
 }
 
-/// Older agents have no error codes for these cases, only serde's messages.
+/// Returns true if the agent's error message contains `words`. Older agents have no error codes for unsupported requests, only
+/// serde's messages.
 fn says(error: &anyhow::Error, words: &str) -> bool {
     error.downcast_ref::<Failure>().is_some_and(|failure| failure.message.contains(words))
 }

@@ -9,7 +9,7 @@ use tartan_api::rpc::{Answer, Failure, FailureCode, Request};
 
 use crate::client::subprocess;
 
-/// Several hosts are asked at once, so `ssh` must not prompt.
+/// Options for `ssh`. Several hosts are queried in parallel, so `ssh` must not prompt.
 const OPTIONS: [&str; 6] = ["-o", "BatchMode=yes", "-o", "ConnectTimeout=10", "-o", "ServerAliveInterval=10"];
 
 /// A destination as `ssh` takes it: `[USER@]HOST`, or an alias from its configuration.
@@ -49,7 +49,7 @@ impl SshHost {
             )
         };
         let output = match run(&["tartan", "relay"]) {
-            // The agent's socket belongs to root, and many hosts refuse root logins.
+            // Retry with sudo: the agent's socket belongs to root, and many hosts refuse root logins.
             Err(failure)
                 if failure.message.contains("cannot reach the agent")
                     && failure.message.contains("Permission denied") =>

@@ -5,12 +5,12 @@ use std::process::{Command, Stdio};
 
 use tartan_api::rpc::{Failure, FailureCode};
 
-/// Returns a command's standard output. `name` stands before its error message if it fails.
+/// Runs a command with `input` on standard input, and returns its standard output. Error messages are prefixed with `name`.
 pub(crate) fn output(command: &mut Command, input: &[u8], name: &str) -> Result<Vec<u8>, Failure> {
     let failure = |message| Failure { code: FailureCode::TryAgain, message };
     let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let started = piped.spawn().and_then(|mut child| {
-        // A program that exits before it has read everything reports why.
+        // Ignore write errors: a program that exits before reading all input reports the reason itself.
         if let Some(mut stdin) = child.stdin.take() {
             let _ = stdin.write_all(input);
         }

@@ -1,4 +1,4 @@
-//! The flags that every command has: which agents to ask, and how to show their answer.
+//! The global flags, which select the agents to query and the output format.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -16,7 +16,7 @@ use crate::input::suggest::did_you_mean;
 use crate::input::usage::Usage;
 use crate::output::{Output, json, print, print_text};
 
-/// The heading of the flags that every command has.
+/// The help heading of the global flags.
 pub(crate) const GLOBAL: &str = "Global options";
 
 /// The environment variable that names the agent's socket.
@@ -24,7 +24,7 @@ const SOCKET_VARIABLE: &str = "TARTAN_SOCKET";
 /// The environment variable with the default hosts of `--ssh`, separated by spaces or commas.
 const SSH_VARIABLE: &str = "TARTAN_SSH";
 
-/// Flags that go with every verb, before or behind it.
+/// The global flags, which are accepted before or after any subcommand.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Shared {
     /// Output format; yaml is for commands that print objects
@@ -42,7 +42,7 @@ pub(crate) struct Shared {
     /// Query the agents of these machines with ssh; put it after the command and its arguments [env: TARTAN_SSH]
     #[arg(long, global = true, help_heading = GLOBAL, value_name = "HOST", num_args = 1..)]
     pub(crate) ssh: Vec<SshHost>,
-    /// The cluster whose agents are asked, if kubectl has called the program.
+    /// The Kubernetes cluster to query. Set only if the program runs as a kubectl plugin.
     #[arg(skip)]
     pub(crate) cluster: Option<Kubectl>,
 }
@@ -67,13 +67,13 @@ impl Shared {
         Ok((!ssh.is_empty()).then(|| Shared { ssh, ..self.clone() }))
     }
 
-    /// Returns the flags for all nodes of the lab or the Kubernetes cluster, also if these name one of them.
+    /// Returns a copy of the flags without `--node`, so that it selects all nodes of the lab or the Kubernetes cluster.
     pub(crate) fn for_all_nodes(&self) -> Shared {
         let has_others = self.lab.is_some() || self.cluster.is_some();
         Shared { node: self.node.clone().filter(|_| !has_others), ..self.clone() }
     }
 
-    /// Prints an answer as JSON, or else as `text`.
+    /// Prints `value` as JSON if `-o json` is given. Otherwise prints the result of `text`.
     pub(crate) fn show(&self, value: &impl Serialize, text: impl FnOnce() -> String) -> Result<()> {
         match self.output {
             Output::Json => print(&json(value)?),
@@ -81,24 +81,24 @@ impl Shared {
         }
     }
 
-    /// Whether the flags or the environment name an agent by its socket.
+    /// Returns true if an agent is selected explicitly, with `--socket`, `--lab`, `--ssh` or `TARTAN_SOCKET`.
     pub(crate) fn names_socket(&self) -> bool {
         self.socket.is_some() || self.lab.is_some() || !self.ssh.is_empty() || named_socket().is_some()
     }
 
-    /// A file of the lab's node that is meant, if one is.
+    /// Returns the path of a file in the selected lab node's directory, or `None` if no lab node is selected.
     ///
     /// # Errors
-    /// When the names are none.
+    /// Fails if the lab or node name is invalid, or if the lab has no such node.
     pub(crate) fn lab_file(&self, name: &str) -> Result<Option<PathBuf>, Usage> {
         let Some((lab, node)) = self.lab.as_ref().zip(self.node.as_ref()) else { return Ok(None) };
         Ok(Some(socket_in_lab(lab, node)?.with_file_name(name)))
     }
 
-    /// The socket of the agent that is meant.
+    /// Returns the socket path of the selected agent.
     ///
     /// # Errors
-    /// When the flags do not say one agent.
+    /// Fails if the flags do not select exactly one agent.
     pub(crate) fn socket(&self) -> Result<PathBuf, Usage> {
         let usage = |text: &str| Err(Usage(text.into()));
         match (&self.socket, &self.lab, &self.node) {
@@ -120,7 +120,7 @@ pub(crate) fn socket_in_lab(lab: &str, node: &str) -> Result<PathBuf, Usage> {
     let part = |text: &str| text.parse::<NetworkName>().map_err(|error| Usage(error.to_string()));
     let folder = Path::new(tartan_rpc::LABS).join(part(lab)?.as_str());
     let of_node = folder.join(part(node)?.as_str());
-    // Without the right to look, the connection reports that.
+    // A permission error is ignored here. Connecting to the socket reports it later.
     if of_node.try_exists().is_ok_and(|exists| !exists) && folder.is_dir() {
         let nodes = nodes_of_lab(lab).unwrap_or_default();
         return Err(Usage(format!("lab {lab} has no node {node}{}", did_you_mean(node, nodes))));
@@ -140,7 +140,7 @@ pub(crate) fn nodes_of_lab(lab: &str) -> Result<BTreeSet<String>, Usage> {
                 _ => Usage(format!("cannot read lab {lab}: {error}; run the command as root")),
             }
         })?;
-    // Without the right to look into a directory, the connection to its agent reports that.
+    // Count an unreadable directory as a node. Connecting to its agent reports the permission error later.
     let nodes = entries.flatten().filter(|entry| {
         entry.path().is_dir() && entry.path().join("tartand.toml").try_exists().unwrap_or(true)
     });

@@ -1,4 +1,4 @@
-//! `tartan apply`: writes objects, and shows what this node warns of since then.
+//! `tartan apply`: writes objects to the store, and shows the warnings that the change causes on this node.
 
 mod older_nodes;
 
@@ -14,9 +14,9 @@ use crate::client::agent::{Agent, SERVICE};
 use crate::input::prompt::Prompt;
 use crate::output::say;
 
-/// The condition that no network enforces policies.
+/// The code of the condition that is reported when no network enforces policies.
 const UNENFORCED: &str = "PoliciesNotEnforced";
-/// Policies that are about pods alone, and so only hold in networks with `policy: true`.
+/// The policy kinds that apply only to pods, and so are enforced only in networks with `policy: true`.
 const POLICIES_OF_PODS: [ObjectKind; 5] = [
     ObjectKind::NetworkPolicy,
     ObjectKind::Policy(PolicyObjectKind::CalicoNetworkPolicy),
@@ -24,9 +24,9 @@ const POLICIES_OF_PODS: [ObjectKind; 5] = [
     ObjectKind::Policy(PolicyObjectKind::AdminNetworkPolicy),
     ObjectKind::Policy(PolicyObjectKind::BaselineAdminNetworkPolicy),
 ];
-/// Istio's policies, which networks with `serviceMesh: true` enforce, too.
+/// The kind of Istio's policies, which are also enforced by networks with `serviceMesh: true`.
 const OF_ISTIO: ObjectKind = ObjectKind::Policy(PolicyObjectKind::AuthorizationPolicy);
-/// Conditions that come and go by themselves: work that is under way, and what sessions and probes find.
+/// Codes of transient conditions, which `apply` does not warn about: work in progress, and the state of sessions and probes.
 const PASSING: [&str; 17] = [
     "BgpSessionDown",
     "Isolated",
@@ -47,11 +47,11 @@ const PASSING: [&str; 17] = [
     "RecountWaits",
 ];
 
-/// Writes objects and shows what became of them, and if it `waits` returns when every live agent has them in its kernel. New
-/// conditions of this node go to standard error.
+/// Writes objects to the store and shows the result for each. If `waits` is true, returns only when every live agent has
+/// applied them to its kernel. Prints this node's new conditions to standard error.
 ///
 /// # Errors
-/// When the objects are refused, or some agent does not get there.
+/// Fails if the objects are rejected, or if an agent does not confirm that it has applied them.
 pub(crate) fn apply(
     agent: &Agent,
     objects: Vec<Object>,
@@ -65,12 +65,13 @@ pub(crate) fn apply(
     let before = if objects.iter().any(is_about_networks) { conditions(agent) } else { None };
     crate::commands::policy::warn_of_unmatched(agent, &objects);
     let outages = outages(agent, &objects);
-    // Unless the user is asked, these wait until the objects are accepted.
+    // The warnings appear in the confirmation prompt if there is one. Otherwise they are printed after the objects are
+    // accepted.
     let mut warnings: Vec<String> =
         outages.iter().map(|outage| format!("warning: this {}", outage.message)).collect();
     prompt.confirm(|| (!warnings.is_empty()).then(|| std::mem::take(&mut warnings).join("\n")))?;
     let applied: Vec<Applied> = agent.ask_about(objects, |objects| Request::Apply { objects })?;
-    // They are in the store, whatever comes of the rest.
+    // Show the result now: the objects are stored, even if a later step fails.
     show(&applied)?;
     warnings.iter().for_each(|warning| say(format_args!("{warning}")));
     let settled = if waits { agent.wait_for_all() } else { Ok(()) };
@@ -78,7 +79,7 @@ pub(crate) fn apply(
         let mut after = conditions(agent).unwrap_or_default();
         after.retain(|it| !before.contains(it) && !PASSING.contains(&it.code.as_str()));
         after.retain(|it| outages.iter().all(|outage| outage.code != it.code));
-        // Policies have a warning of their own, below.
+        // Unenforced policies get their own warning below.
         after.retain(|it| !has_policy || it.code != UNENFORCED);
         after.iter().for_each(|it| say(format_args!("warning: {}", it.message)));
     }
@@ -105,18 +106,19 @@ fn outages(agent: &Agent, objects: &[Object]) -> Vec<ConditionRow> {
     if objects.is_empty() {
         return Vec::new();
     }
-    // Agents of earlier releases do not know the request. Every other failure shows in the request that follows.
+    // Ignore errors. Older agents do not support this request, and the `Apply` request that follows reports any other failure.
     agent.ask(&Request::Outages { objects }).unwrap_or_default()
 }
 
-/// Whether an object may bring about conditions of this node, and not only what a policy of Kubernetes does.
+/// Returns true if applying the object can cause new conditions on this node. That is not expected of Namespaces and of
+/// namespaced Kubernetes objects such as NetworkPolicies.
 fn is_about_networks(object: &Object) -> bool {
     let kind = object.kind();
     matches!(kind, ObjectKind::Policy(_)) || !kind.is_namespaced() && kind != ObjectKind::Namespace
 }
 
-/// Agents of earlier releases leave objects alone whose kinds they do not know, and say that they have everything. Services
-/// are none of them: those agents know no policy that names one.
+/// Fails if a live node runs a release that does not support one of these kinds. Older agents ignore objects of unknown kinds
+/// and still confirm the change. Services are exempt, because those agents support no policy that refers to a Service.
 fn ask_whether_known(agent: &Agent, kinds: &[ObjectKind]) -> Result<()> {
     let kinds: Vec<ObjectKind> = kinds.iter().copied().filter(|kind| *kind != SERVICE).collect();
     if kinds.iter().all(|kind| kind.generation() == 0) {
@@ -137,12 +139,12 @@ fn ask_whether_known(agent: &Agent, kinds: &[ObjectKind]) -> Result<()> {
     Err(Failure { code: FailureCode::NotSettled, message }.into())
 }
 
-/// What this node says is wrong, if it answers: objects are written all the same.
+/// Returns this node's conditions, or `None` if the status request fails, which must not prevent writing the objects.
 fn conditions(agent: &Agent) -> Option<Vec<ConditionRow>> {
     agent.ask(&Request::Status).ok().map(|status: Status| status.conditions)
 }
 
-/// Warns if there are networks, but none that enforces something.
+/// Prints `warning` if networks exist but `enforces` is false for all of them.
 fn warn_unless_any(agent: &Agent, enforces: impl Fn(&Network) -> bool, warning: &str) -> Result<()> {
     let all: Vec<Object> = agent.ask(&Request::Get { kind: ObjectKind::ClusterNetwork, name: None })?;
     let is_enforcing = |object: &Object| match object {

@@ -1,7 +1,7 @@
-//! `tartan bundle`: what a person who helps needs to see, in one archive without secrets.
+//! `tartan bundle`: collects a node's diagnostic data in one support archive, without secrets.
 //!
-//! What goes in is listed here; nothing else does. Of the configuration only known keys are taken, and every text has
-//! passwords in URLs and the secrets that this node is configured with taken out, should one have got into it.
+//! The archive contains only what this module lists. Only known keys are copied from the configuration. As a precaution,
+//! passwords in URLs and this node's configured secrets are also removed from every file.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -23,28 +23,28 @@ use crate::client::agent::Agent;
 use crate::commands::secrets::{Secrets, configuration};
 use crate::output::json;
 
-/// The longest part of a file that goes in, from its end: 4 MiB.
+/// Maximum number of bytes that are included from one file (4 MiB). A longer file is cut at the start.
 const MOST: u64 = 4 << 20;
-/// Tables of the kernel that need no tool to read (proc(5)).
+/// Kernel tables that are read directly from `/proc/net` (proc(5)).
 const TABLES: [&str; 6] = ["dev", "route", "ipv6_route", "if_inet6", "arp", "snmp"];
 
-/// Where things are of the node that is looked at.
+/// The agent, files and network namespace that the archive is collected from.
 pub(crate) struct Place {
     pub(crate) agent: Agent,
     pub(crate) config: PathBuf,
-    /// None where it is not in a file.
+    /// The agent's log file, or `None` if the agent does not log to a file.
     pub(crate) log: Option<PathBuf>,
-    /// None for the namespace of this program.
+    /// The agent's network namespace, or `None` for this process's namespace.
     pub(crate) netns: Option<PathBuf>,
 }
 
-/// A file of the archive.
+/// One file in the support archive.
 pub(crate) struct Part {
     pub(crate) name: String,
     text: String,
 }
 
-/// Everything that can be had, in the order of the archive; what cannot be had says why.
+/// Collects all files of the archive, in order. Data that cannot be collected is replaced by a `.missing` file with the reason.
 pub(crate) fn gather(place: &Place) -> Vec<Part> {
     let secrets = Secrets::of(&place.config);
     let mut parts = vec![part("versions.txt", versions())];
@@ -63,11 +63,11 @@ pub(crate) fn gather(place: &Place) -> Vec<Part> {
         ("plan", Request::Plan { objects: Vec::new() }),
     ];
     let objects = ObjectKind::ALL.into_iter().flat_map(|kind| {
-        // `nodes` has what the agent knows of them.
+        // The name `nodes` is already used for the agent's node list above.
         let name = if kind == ObjectKind::Node { "node-objects" } else { kind.words().get(1).copied()? };
         Some((name, Request::Get { kind, name: None }))
     });
-    // One that hangs would take half a minute for each question.
+    // If the status request times out, skip the other requests: each would wait another 30 s for the hung agent.
     let mut silent: Option<String> = None;
     for (name, question) in questions.into_iter().chain(objects) {
         let answer = match &silent {
@@ -92,10 +92,10 @@ pub(crate) fn gather(place: &Place) -> Vec<Part> {
     parts
 }
 
-/// Writes the archive, for its owner only, or to standard output.
+/// Writes the archive to a new file that only its owner can read, or to standard output if `path` is `-`.
 ///
 /// # Errors
-/// When the file is there already or cannot be written.
+/// Fails if the file already exists or cannot be written.
 pub(crate) fn write(parts: &[Part], path: &Path) -> Result<()> {
     let cannot = || format!("cannot write {}; choose another file", path.display());
     let file = if path == Path::new("-") {
@@ -104,7 +104,7 @@ pub(crate) fn write(parts: &[Part], path: &Path) -> Result<()> {
         OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)
     };
     let file = file.with_context(cannot)?;
-    // The archive's own time serves for what is in it.
+    // Use the archive's modification time for all of its entries.
     let time = file.metadata().map_or(0, |metadata| metadata.mtime()).unsigned_abs();
     let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
     for part in parts {
@@ -137,7 +137,7 @@ fn versions() -> String {
     format!("tartan {VERSION}\nkernel {}\n", kernel.unwrap_or_default())
 }
 
-/// What the kernel has of ours, and its tables.
+/// Collects Tartan's objects in the kernel, the list of other links, and the tables in `/proc/net`.
 fn kernel(place: &Place) -> Vec<Part> {
     let netns = match &place.netns {
         Some(path) => netns::open(path),
@@ -174,7 +174,7 @@ fn kernel(place: &Place) -> Vec<Part> {
     parts
 }
 
-/// The end of a file.
+/// Reads the last `MOST` bytes of a file.
 fn end_of(path: &Path) -> Result<String> {
     let cannot = || format!("cannot read {}", path.display());
     let mut file = File::open(path).with_context(cannot)?;

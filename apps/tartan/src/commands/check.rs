@@ -1,4 +1,4 @@
-//! `tartan check`: whether this node, or the ways to its peers, are as they should be.
+//! `tartan check`: checks this node's health, or probes the paths to its peers.
 
 pub(crate) mod kernel;
 
@@ -16,10 +16,10 @@ use crate::input::suggest::{did_you_mean, with_suggestion};
 use crate::output::say;
 use crate::output::table::{self, Rows};
 
-/// The detail of the row `health` on a degraded node.
+/// The text of the DETAIL column in the `health` row of a degraded node.
 const DEGRADED: &str = "pods work, but see the warnings";
 
-/// One thing that was looked at.
+/// The result of one check, shown as one row.
 #[derive(Debug, Serialize)]
 pub(crate) struct Finding {
     what: String,
@@ -66,10 +66,11 @@ impl Rows for CheckRow {
     }
 }
 
-/// What is known of this node, and of the machine with this root folder that it runs on.
+/// Checks this node, and returns the findings and whether all checks passed. If `machine` is given, also checks the host whose
+/// root folder is at that path.
 ///
 /// # Errors
-/// When the agent does not answer.
+/// Fails if the agent does not answer.
 pub(crate) fn node(agent: &Agent, machine: Option<&Path>) -> Result<(Vec<Finding>, bool)> {
     let mut findings = findings(&agent.ask(&Request::Status)?);
     let warning = |detail| Finding { what: "warning".into(), ok: true, detail };
@@ -78,20 +79,21 @@ pub(crate) fn node(agent: &Agent, machine: Option<&Path>) -> Result<(Vec<Finding
     Ok((findings, is_well))
 }
 
-/// What probes find of the ways to these peers, or to all.
+/// Probes the paths to `peers`, or to all peers if the list is empty. Returns the results and whether all paths work.
 ///
 /// # Errors
-/// When the agent does not answer, or there is no such peer.
+/// Fails if the agent does not answer, or if a peer is unknown.
 pub(crate) fn connectivity(agent: &Agent, peers: Vec<NodeName>) -> Result<(Vec<CheckRow>, bool)> {
     let named = peers.clone();
-    // First the nodes: of one that comes meanwhile no way is missed, of one that goes it may be.
+    // List the nodes before probing, so that a node that joins in between is not reported as having no path. A node that leaves
+    // in between may still be reported.
     let nodes: Vec<NodeRow> = agent.ask(&Request::Nodes)?;
     let names = || nodes.iter().filter(|node| !node.this).map(|node| node.name.as_str());
     let unknown = named.iter().find(|name| nodes.iter().all(|node| node.name != **name));
     let suggestion = unknown.map(|name| did_you_mean(name.as_str(), names())).unwrap_or_default();
     let rows: Vec<CheckRow> =
         agent.ask(&Request::Probe { peers }).map_err(|error| with_suggestion(error, &suggestion))?;
-    // There should be a way to those that were named, else to all with blocks whose agents live.
+    // Expect a path to each named node. If none was named, expect one to each live node that has address blocks.
     let others = nodes.iter().filter(|node| node.alive && !node.this && !node.blocks.is_empty());
     let wanted: Vec<&NodeName> =
         if named.is_empty() { others.map(|node| &node.name).collect() } else { named.iter().collect() };
@@ -103,8 +105,8 @@ pub(crate) fn connectivity(agent: &Agent, peers: Vec<NodeName>) -> Result<(Vec<C
     Ok((rows, is_well))
 }
 
-/// To what of a node no row tells of a way: to all of it, or to its pods of a family of which this node has blocks, too.
-/// Networks are not told apart: a family that has a way in one of them is not missed in another.
+/// Describes the paths to a node that are missing from `rows`: all of them, or those of an address family in which both nodes
+/// have blocks. Networks are not distinguished: one path per family, in any network, is enough.
 fn without_way(nodes: &[NodeRow], name: &NodeName, rows: &[CheckRow]) -> Vec<String> {
     let ways: Vec<Family> =
         rows.iter().filter(|row| row.node == *name).map(|row| Family::of(row.remote)).collect();
@@ -128,7 +130,8 @@ fn findings(status: &Status) -> Vec<Finding> {
     findings.push(finding("uplink", uplink.is_some(), uplink.unwrap_or_else(|| "none was found".into())));
     findings.extend(status.networks.iter().map(network));
     let peers = status.peers;
-    // Of a peer that is away the warnings tell; all of them away is a reason.
+    // This row always passes. A peer that is down appears in the warnings, and if all peers are down, that appears in the
+    // health reasons.
     findings.push(finding("peers", true, format!("{} of {} up", peers.up, peers.total)));
     findings.extend(status.warnings.iter().map(|warning| finding("warning", true, warning.clone())));
     findings.extend(status.reasons.iter().map(|reason| finding("health", false, reason.clone())));

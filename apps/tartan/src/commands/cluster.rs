@@ -1,4 +1,4 @@
-//! The verbs of `kubectl tartan` that are about several nodes, or that work in another way there than on a node.
+//! The commands of `kubectl tartan` that affect several nodes, or that work differently than on a node.
 
 pub(crate) mod admission;
 mod bundle;

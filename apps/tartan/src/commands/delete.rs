@@ -1,4 +1,4 @@
-//! The commands that take something away: objects, and nodes. On a terminal they ask first if pods would be cut off.
+//! The commands that delete objects or remove nodes. On a terminal, they ask for confirmation if pods would be disconnected.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -39,7 +39,7 @@ pub(crate) fn one(
     shared.show(&applied, || table::applied(&applied))
 }
 
-/// Deletes what files describe. Missing objects are not an error.
+/// Deletes the objects that the files describe. Missing objects are not an error.
 pub(crate) fn all(
     shared: &Shared,
     files: &[PathBuf],
@@ -90,13 +90,13 @@ fn each(shared: &Shared, agent: &Agent, objects: &[Object], prompt: Prompt) -> R
     failed.map_or(Ok(ExitCode::SUCCESS), Err)
 }
 
-/// Takes a node out of the cluster: this one, or the one with this name or ID.
+/// Removes a node from the cluster: the one with the given name or ID, or by default this node.
 pub(crate) fn leave(shared: &Shared, node: Option<String>, force: bool, prompt: Prompt) -> Result<ExitCode> {
     let agent = agent(shared)?;
     prompt.confirm(|| node_consequence(&agent, node.as_deref()))?;
     let left: LeaveResult = agent.ask(&Request::Leave(Leave { node, force, without_store: false }))?;
     shared.show(&left, || table::left(&left))?;
-    // It is out of the cluster, and not all of it is gone.
+    // Exit with 1 if the node has left the cluster but some of its state could not be removed.
     Ok(if left.stays.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -147,7 +147,7 @@ fn count_pods(agent: &Agent, is_affected: impl Fn(&ClusterEndpointRow) -> bool) 
         .map_or_else(|_| "all pods".into(), |all| pods(all.iter().filter(|pod| is_affected(pod)).count()))
 }
 
-/// Explains that a node or a pod is still there although its object is not.
+/// Returns a note that deleting a Node or Pod object does not remove the real node or pod.
 fn what_stays(agent: &Agent, kind: ObjectKind, name: &str) -> Option<String> {
     match kind {
         ObjectKind::Node => {

@@ -1,4 +1,4 @@
-//! `tartan denied --follow` and `--staged`: packets as they are denied, and what staged policies would deny.
+//! `tartan denied --follow`, which shows denied packets live, and `--staged`, which shows what staged policies would deny.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -53,7 +53,7 @@ pub(crate) fn staged(shared: &Shared) -> Result<ExitCode> {
     sections(shared, Request::Staged, table::ending)
 }
 
-/// What is refused from now on: rows with what came since the last look.
+/// Polls the agent, and prints the packets that were denied since the previous poll.
 pub(crate) fn follow(shared: &Shared) -> Result<()> {
     let agent = agent(shared)?;
     let mut lines = table::DeniedLines::default();
@@ -73,7 +73,8 @@ pub(crate) fn follow(shared: &Shared) -> Result<()> {
     }
 }
 
-/// What of a row is new. A counter that was made anew counts from its beginning.
+/// Returns the increase of a row's counters since the previous poll, or `None` if there is none. A counter that was reset
+/// counts from zero.
 fn since(before: &[DeniedRow], row: &DeniedRow) -> Option<DeniedRow> {
     let old = before.iter().find(|old| is_of_one(old, row));
     let old = old.filter(|old| old.packets <= row.packets && old.bytes <= row.bytes);
@@ -82,7 +83,8 @@ fn since(before: &[DeniedRow], row: &DeniedRow) -> Option<DeniedRow> {
     (new.packets > 0).then_some(new)
 }
 
-/// Whether two rows count the same. Whose addresses they are, and which policy refuses it, may have changed.
+/// Returns true if two rows count the same traffic. Ignores the owners of the addresses and the denying policy, which can
+/// change between polls.
 fn is_of_one(a: &DeniedRow, b: &DeniedRow) -> bool {
     match (&a.connection, &b.connection) {
         (None, None) => (&a.link, &a.reason) == (&b.link, &b.reason),

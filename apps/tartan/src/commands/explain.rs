@@ -70,7 +70,7 @@ pub(crate) fn run(shared: &Shared, args: ExplainArgs) -> Result<ExitCode> {
         let request = Request::ExplainWithProbe(asked.clone());
         explanation = of_client()?.as_ref().unwrap_or(&agent).ask_if_known(&request, "cannot send probes")?;
     } else if shared.selects_many() && shared.cluster.is_none() {
-        // Only the client's node knows the path.
+        // Repeat the query on the client's node, because only that node knows the path.
         match (of_client()?, &client_node) {
             (Some(client), _) => (explanation, agent) = (client.explain(&asked)?, client),
             (None, Some(node)) => {
@@ -89,8 +89,8 @@ fn is_unknown_pod(agent: &Agent, party: &Party) -> bool {
     matches!(party, Party::Pod(pod) if agent.all_endpoints().is_ok_and(|all| all.iter().all(|row| row.pod != *pod)))
 }
 
-/// Returns the address of the Service that the server's name stands for. A pod with that name takes precedence, and so does
-/// a workload if the Service lacks the port.
+/// Returns the address of the Service that the destination names. A pod with the same name takes precedence, and so does a
+/// workload with that name if the Service lacks the port.
 fn service_address(agent: &Agent, asked: &Explain, pods: &[ClusterEndpointRow]) -> Option<IpAddr> {
     let Party::Pod(name) = &asked.destination else { return None };
     let services: Vec<ServiceRow> = agent.ask(&Request::Services).ok()?;
@@ -117,7 +117,7 @@ fn replace_names(agent: &Agent, asked: &mut Explain) -> bool {
     for end in [&mut asked.source, &mut asked.destination] {
         let Party::Pod(name) = end else { continue };
         let is_member = |row: &&ClusterEndpointRow| is_in_workload(row, name);
-        // A pod always reaches itself, so another one is preferred as the server.
+        // A pod always reaches itself, so prefer a server pod that is not the client.
         let member =
             all.iter().filter(is_member).min_by_key(|row| (Some(&row.pod) == client.as_ref(), &row.pod));
         if let Some(row) = member.filter(|_| all.iter().all(|row| row.pod != *name)) {
@@ -129,24 +129,25 @@ fn replace_names(agent: &Agent, asked: &mut Explain) -> bool {
     has_replaced
 }
 
-/// The closest route to a server outside that BGP peers announce, if the node uses none of them.
+/// Returns the most specific BGP route to an external server, if peers announce routes to it but the node uses none of them.
 fn unused_route(agent: &Agent, asked: &Explain, told: &Explanation) -> Option<BgpRouteRow> {
-    // Pods of this node are reached without a route to others.
+    // Only a destination given as an address can be external. Pods of this node need no BGP route.
     let is_outside = matches!(asked.destination, Party::Address(_));
-    // The MTU is only known of packets that start on this node.
+    // The MTU is known only for packets that start on this node. Without it, the node cannot tell that a route is missing.
     let has_way = told.path.is_some() || told.route.is_some() || told.mtu.is_none();
     if !is_outside || has_way || told.verdict != Verdict::Allow {
         return None;
     }
     // The verdict is still shown if the routes cannot be read.
     let mut routes = agent.bgp_routes(Some(Cidr::host(told.to))).unwrap_or_default();
-    // Everybody announces default routes, and nodes use none.
+    // Ignore default routes: routers commonly announce them, and nodes never use them.
     routes.retain(|route| route.prefix.length() > 0);
     let is_used = routes.iter().any(|route| route.best);
     routes.into_iter().max_by_key(|route| route.prefix.length()).filter(|_| !is_used)
 }
 
-/// Returns the node of a client in Kubernetes. If there is no such pod, an agent reports that better than kubectl.
+/// Returns the Kubernetes node of a client. Returns `None` for an unknown pod, because an agent gives a better error for that
+/// than kubectl.
 fn node_of(cluster: &Kubectl, client: &Party) -> Option<String> {
     match client {
         Party::Node(node) => Some(node.to_string()),
@@ -158,7 +159,7 @@ fn node_of(cluster: &Kubectl, client: &Party) -> Option<String> {
     }
 }
 
-/// Suggests a name for the first end that does not exist.
+/// Returns a "did you mean" hint for the client or server if its name does not exist. The client is checked first.
 fn suggestion(agent: &Agent, asked: &Explain) -> String {
     let suggest = |party: &Party| {
         let (typed, known): (String, Vec<String>) = match party {

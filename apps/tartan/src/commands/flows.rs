@@ -76,7 +76,7 @@ pub(crate) fn run(shared: &Shared, args: &FlowsArgs) -> Result<ExitCode> {
     log.require_all().map(|()| ExitCode::SUCCESS)
 }
 
-/// Returns the rows of flows. `staged` has their staged verdicts.
+/// Converts flows to table rows. `staged` holds each flow's verdict under the staged policies.
 pub(crate) fn flow_rows(
     log: &ClusterLog,
     flows: &[Flow<'_>],
@@ -89,8 +89,8 @@ pub(crate) fn flow_rows(
     flows.iter().enumerate().map(row).collect()
 }
 
-/// Returns true if a query selects an edge. An edge lacks most names and addresses of its pods, so `flows`, which the query has
-/// selected, can also vouch for it.
+/// Returns true if a query selects an edge (the traffic sum of a workload pair and port). An edge lacks most pod names and
+/// addresses, so it is also selected if it contains one of `flows`, which already match the query.
 pub(crate) fn is_selected(edge: &Edge, flows: &[Flow<'_>], query: &FlowQuery) -> bool {
     edge.matches(query) || !query.required.is_empty() && flows.iter().any(|flow| flow.belongs_to(edge))
 }
@@ -112,7 +112,8 @@ fn query(args: &FlowsArgs, last: Option<usize>) -> Result<FlowQuery, Usage> {
         args.protocol.map(|protocol| Condition::Protocol(protocol.0)),
     ];
     let required: Vec<Condition> = required.into_iter().flatten().collect();
-    // Older agents ignore the newer filters, and would spend a limit on records that do not match.
+    // Do not send the user's limit together with newer filters. Older agents ignore those filters, and would use up the limit
+    // on records that do not match.
     let has_own_filters = !required.is_empty() || !args.exclude.is_empty() || args.failed || args.staged;
     let limit = last.filter(|_| !has_own_filters).map_or(MAX_RECORDS, |last| last.min(MAX_RECORDS));
     Ok(FlowQuery {

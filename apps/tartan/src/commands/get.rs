@@ -14,7 +14,7 @@ use crate::input::usage::Usage;
 use crate::output::table;
 use crate::output::{Output, print, say};
 
-/// What to list.
+/// The kind of objects that `tartan get` lists.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Listing {
     Kind(ObjectKind),
@@ -22,7 +22,7 @@ pub(crate) enum Listing {
     Policies,
 }
 
-/// Shows objects.
+/// Runs `tartan get`: prints the matching objects from the store.
 pub(crate) fn run(
     shared: &Shared,
     listing: Listing,
@@ -43,7 +43,8 @@ pub(crate) fn run(
         Some(name) => name == full,
         None => is_in(kind, full, namespace),
     };
-    // Pods and nodes exist without objects. Tables list them; JSON and YAML have only what `apply` can read again.
+    // A running pod or node may have no object in the store. Tables still list it, but JSON and YAML contain only objects that
+    // `apply` can read back.
     let stored = found.as_deref().unwrap_or_default();
     let running = match kind {
         _ if found.as_ref().is_err_and(|error| !is_not_found(error)) => None,
@@ -111,7 +112,8 @@ fn objects(
     Ok(objects)
 }
 
-/// Returns true if the object with this full name is in a namespace, or if namespaces do not matter.
+/// Returns true if the object with this full name is in `namespace`. Also true if no namespace is given or the kind is not
+/// namespaced.
 fn is_in(kind: ObjectKind, name: &str, namespace: Option<&Name>) -> bool {
     namespace
         .filter(|_| kind.is_namespaced())
@@ -126,7 +128,8 @@ fn show_objects(shared: &Shared, objects: &[Object], table: impl FnOnce() -> Str
     print(&documents.join("---\n"))
 }
 
-/// The whole name of an object of a kind: with its namespace, `default` unless given, if the kind lives in namespaces.
+/// Validates an object's name and returns its full form. For a namespaced kind that is `NAMESPACE/NAME`, where the namespace
+/// defaults to `default`.
 pub(crate) fn checked_name(kind: ObjectKind, name: &str, namespace: Option<&Name>) -> Result<String, Usage> {
     let usage = |error: NameError| Usage(error.to_string());
     let (namespace, name) = match name.split_once('/') {

@@ -18,10 +18,11 @@ use crate::args::ImportVerb;
 use crate::input::files::{self, BadInput};
 use crate::output::{Output, json, print, say};
 
-/// Prints the ClusterNetwork on standard output, and what differs on standard error.
+/// Prints the converted ClusterNetwork to standard output, and the differences from the original configuration to standard
+/// error.
 ///
 /// # Errors
-/// If the input cannot be read, or does not describe a network.
+/// Fails if the input cannot be read, or does not describe a network.
 pub(crate) fn run(output: Output, verb: &ImportVerb) -> Result<()> {
     match verb {
         ImportVerb::Flannel { file, name } => show(output, &of_flannel(file, name)?),

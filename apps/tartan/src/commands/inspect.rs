@@ -17,7 +17,7 @@ use crate::client::kubectl::{Kubectl, ready_condition, text};
 use crate::client::target::Shared;
 use crate::output::table::{self, Rows};
 
-/// A question that several threads may ask, each of another agent.
+/// A query function that several threads can run in parallel, each against a different agent.
 pub(crate) trait Question<T>: Fn(&Agent) -> Result<T> + Clone + Send + 'static {}
 impl<T, F: Fn(&Agent) -> Result<T> + Clone + Send + 'static> Question<T> for F {}
 
@@ -25,7 +25,7 @@ pub(crate) fn exit_code(is_success: bool) -> ExitCode {
     if is_success { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Shows the rows with which agents answer a request, in one table.
+/// Sends a request to the selected agents, and shows the returned rows in one table.
 pub(crate) fn rows<T: Rows + Serialize + DeserializeOwned + Send + 'static>(
     shared: &Shared,
     request: Request,
@@ -66,7 +66,7 @@ pub(crate) fn sections<T: Serialize + DeserializeOwned + Send + 'static>(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Shows the answers, as JSON in an object whose keys are the nodes. Fails afterwards if a node did not answer.
+/// Shows the answers of all nodes. JSON output is an object keyed by node name. After printing, fails if a node did not answer.
 fn show_all<T: Serialize>(
     shared: &Shared,
     replies: &Replies<T>,
@@ -84,7 +84,8 @@ pub(crate) fn pods(shared: &Shared, namespace: Option<&Name>) -> Result<()> {
     shared.show(&rows, || table::render(&rows))
 }
 
-/// Every node knows all blocks, but only how full its own are.
+/// Shows the address blocks. Merges the answers of all selected nodes, because each node knows all blocks but only the usage of
+/// its own.
 pub(crate) fn ipam(shared: &Shared) -> Result<ExitCode> {
     if !shared.selects_many() {
         return rows::<IpamRow>(shared, Request::Ipam);
@@ -104,7 +105,7 @@ pub(crate) fn ipam(shared: &Shared) -> Result<ExitCode> {
 
 pub(crate) fn nodes(shared: &Shared) -> Result<()> {
     let mut rows: Vec<NodeRow> = agent(shared)?.ask(&Request::Nodes)?;
-    // In Kubernetes, agents cannot tell whether other agents run: they go by the kubelets' leases.
+    // In Kubernetes, agents only see the kubelets' leases and cannot tell whether other agents run, so check the agents' pods.
     if let Some(cluster) = &shared.cluster {
         let (agents, absent) = cluster.agents_and_absent()?;
         let running: BTreeSet<&str> = agents.iter().map(|agent| agent.node.as_str()).collect();
@@ -128,7 +129,7 @@ pub(crate) fn status(shared: &Shared) -> Result<ExitCode> {
     let replies = Fleet::new(shared, TIMEOUT)?.ask(ask)?;
     let mut missing = replies.missing();
     shared.cluster.iter().for_each(|cluster| add_published_health(cluster, &mut missing));
-    // A node that did not answer has only the fields about its health.
+    // For a node that did not answer, the JSON has only the health fields.
     let silent = missing.iter().map(|(node, reason)| {
         let conditions = [not_running(reason.clone())];
         (node, json!({"node": node, "healthy": false, "state": "unknown", "reasons": [reason], "warnings": [], "conditions": conditions}))
@@ -147,8 +148,8 @@ fn not_running(message: String) -> ConditionRow {
     ConditionRow { code: Code::AgentNotRunning.to_string(), message, count: 1 }
 }
 
-/// Adds the health in their NodeStates for agents that run but did not answer. Where `kubectl exec` goes through pods, as
-/// with konnectivity, it fails together with the pod network.
+/// For each agent that runs but did not answer, adds the health from its NodeState to the reason. This helps where `kubectl
+/// exec` goes through pods, as with konnectivity, and so fails when the pod network does.
 fn add_published_health(cluster: &Kubectl, missing: &mut BTreeMap<String, String>) {
     let mut silent = missing.iter_mut().filter(|(_, reason)| !reason.starts_with(NO_AGENT)).peekable();
     let states = silent.peek().and_then(|_| cluster.list(&["nodestates"]).ok()).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Tartan in Kubernetes: the manifest, and what the containers in it run beside the agent.
+//! Kubernetes support: generates the manifest, and implements the commands that its helper containers run next to the agent.
 
 #[cfg(test)]
 mod chart;

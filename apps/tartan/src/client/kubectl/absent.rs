@@ -1,4 +1,4 @@
-//! Nodes that should have an agent, and where none runs.
+//! Finds the nodes that should have an agent but have no running one.
 
 use std::collections::BTreeMap;
 
@@ -9,15 +9,15 @@ use super::{items, text};
 
 /// Taints with this prefix describe a node's conditions. The DaemonSet controller tolerates them by itself.
 const CONDITION_TAINTS: &str = "node.kubernetes.io/";
-/// The reason for a node without a pod.
+/// The reason that is reported for a node without an agent pod.
 pub(super) const NO_POD: &str = "the DaemonSet has created no pod for this node";
 
-/// Returns why no agent runs, by node. `template` is the pod of the agents' DaemonSet.
+/// Returns the nodes without a running agent, each with the reason. `template` is the pod template of the agents' DaemonSet.
 pub(super) fn absent(pods: &[Value], nodes: &[Value], template: Option<&Value>) -> BTreeMap<String, String> {
     let selected = nodes.iter().filter(|node| template.is_some_and(|template| selects(template, node)));
     let mut absent: BTreeMap<String, String> =
         selected.filter_map(|node| Some((text(node, "/metadata/name")?.into(), NO_POD.into()))).collect();
-    // A pod that is being deleted says nothing of whether its node should have one.
+    // Skip pods that are being deleted: they do not show that their node should have an agent.
     let wanted = pods.iter().filter(|pod| text(pod, "/metadata/deletionTimestamp").is_none());
     absent.extend(wanted.filter_map(|pod| Some((node_of(pod)?.into(), reason(pod)))));
     for node in pods.iter().filter(|pod| is_running(pod)).filter_map(node_of) {

@@ -1,4 +1,4 @@
-//! The agents of a cluster: which there are, and asking them.
+//! Lists the agent pods of a Kubernetes cluster, and sends requests to them.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::absent::{NO_POD, absent};
 use super::{Kubectl, NAMESPACE, items, text};
 use crate::output::say;
 
-/// The label of the agents' pods.
+/// The label selector that matches the agents' pods.
 const LABEL: &str = "app.kubernetes.io/name=tartan";
 
 /// The pod of a node's agent.
@@ -19,17 +19,17 @@ pub(crate) struct AgentPod {
     kubectl: Kubectl,
     /// The pod's name.
     pod: String,
-    /// The node that it is on.
+    /// The node that the pod runs on.
     pub(crate) node: String,
 }
 
 impl Kubectl {
-    /// Returns the agents that run, in the order of their nodes.
+    /// Returns the running agents, sorted by node name.
     pub(crate) fn agents(&self) -> Result<Vec<AgentPod>, Failure> {
         Ok(self.running(&self.agent_pods()?))
     }
 
-    /// Returns the agents that run, and why none does on the other nodes that should have one.
+    /// Returns the running agents, and the reason for each node that should have a running agent but has none.
     pub(crate) fn agents_and_absent(&self) -> Result<(Vec<AgentPod>, BTreeMap<String, String>), Failure> {
         let pods = self.agent_pods()?;
         let list = |words: &[&str]| {
@@ -73,10 +73,10 @@ impl Kubectl {
         agents
     }
 
-    /// Returns the pod of a node's agent, or of any.
+    /// Returns the pod of the agent on `node`, or of any agent if `node` is `None`.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if no such agent is running.
     pub(crate) fn agent_pod(&self, node: Option<&str>) -> Result<AgentPod, Failure> {
         let mut agents = self.agents()?.into_iter();
         let found = agents.find(|agent| node.is_none_or(|node| agent.node == node));
@@ -91,7 +91,8 @@ impl Kubectl {
     }
 }
 
-/// Returns true if the agent's container runs. The pod's phase stays `Running` while it crashes, and after it was deleted.
+/// Returns true if the agent's container is running. The pod's phase is not enough: it stays `Running` while the container
+/// crashes, and while the pod is being deleted.
 pub(super) fn is_running(pod: &Value) -> bool {
     let agent = items(pod, "/status/containerStatuses").find(|it| text(it, "/name") == Some("tartand"));
     text(pod, "/status/phase") == Some("Running")
@@ -102,7 +103,7 @@ impl AgentPod {
     /// Sends a request to the agent.
     ///
     /// # Errors
-    /// When kubectl or the agent does not answer.
+    /// Fails if kubectl or the agent does not answer.
     pub(crate) fn call(&self, request: &Request) -> Result<Answer> {
         let line = serde_json::to_vec(request).context("cannot write the request as JSON")?;
         let answer = self.exec(&["relay"], &[line, b"\n".to_vec()].concat())?;
@@ -114,10 +115,10 @@ impl AgentPod {
         })
     }
 
-    /// Runs `tartan` in the pod, and returns what it prints.
+    /// Runs `tartan` in the pod, and returns its standard output.
     ///
     /// # Errors
-    /// When it fails.
+    /// Fails if kubectl or the command in the pod fails.
     pub(crate) fn exec(&self, words: &[&str], input: &[u8]) -> Result<Vec<u8>, Failure> {
         let place =
             ["exec", "--stdin", "--namespace", NAMESPACE, self.pod.as_str(), "--container", "tartand"];

@@ -1,4 +1,4 @@
-//! Keeps objects out of the store that agents of earlier releases would misread, although they know the objects' kinds.
+//! Rejects objects whose kind older agents know, but whose settings they would misread.
 
 use anyhow::Result;
 use tartan_api::rpc::Request;

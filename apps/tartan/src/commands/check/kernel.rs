@@ -92,7 +92,7 @@ const FEATURES: [(KernelFeature, &str, &str, &str, Presets); 14] = [
 #[derive(Debug, Serialize)]
 pub(crate) struct FeatureRow {
     feature: &'static str,
-    /// `None` if the test could not run.
+    /// Whether the kernel has the feature, or `None` if the test could not run.
     present: Option<bool>,
     required: bool,
     purpose: &'static str,

@@ -7,7 +7,7 @@ use crate::client::kubectl::Kubectl;
 const KINDS: &str = "validatingadmissionpolicybinding,validatingadmissionpolicy";
 const NAME: &str = "tartan-agents";
 
-/// Returns a warning if the policy is not known to be in force.
+/// Returns a warning if the admission policy is missing or cannot be checked.
 pub(crate) fn warning(cluster: &Kubectl) -> Option<String> {
     let risk = "so root on one node can change the records and keys of all nodes";
     match cluster.run(&["get", KINDS, NAME, "--output=name"], &[]) {
@@ -22,7 +22,7 @@ pub(crate) fn warning(cluster: &Kubectl) -> Option<String> {
     }
 }
 
-/// Deletes the policy, if the cluster has it.
+/// Deletes the admission policy, if the cluster has it.
 pub(super) fn remove(cluster: &Kubectl) -> Result<(), Failure> {
     match cluster.run(&["delete", KINDS, NAME, "--ignore-not-found"], &[]) {
         Err(failure) if !lacks_kind(&failure) => Err(failure),

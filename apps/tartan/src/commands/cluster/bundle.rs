@@ -1,4 +1,4 @@
-//! `kubectl tartan bundle`: the support archive of a node, on this machine.
+//! `kubectl tartan bundle`: downloads a node's support archive to this machine.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write};
@@ -11,10 +11,10 @@ use serde_json::json;
 use crate::client::kubectl::Kubectl;
 use crate::output::{self, Output, say};
 
-/// Has the archive made in the agent's pod, and writes it to a file that must not exist yet, or to standard output.
+/// Creates the archive in the agent's pod, and writes it to a new file or to standard output.
 ///
 /// # Errors
-/// When no agent runs on the node, or the file cannot be written.
+/// Fails if no agent runs on the node, or if the file exists or cannot be written.
 pub(crate) fn bundle(cluster: &Kubectl, node: Option<&str>, path: &Path, output: Output) -> Result<()> {
     let agent = cluster.agent_pod(node)?;
     let archive = agent.exec(&["bundle", "-"], &[])?;

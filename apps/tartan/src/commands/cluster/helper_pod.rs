@@ -28,18 +28,19 @@ pub(super) enum Access {
     PodNetwork,
 }
 
-/// The description of a pod.
+/// The settings of a temporary pod that runs one `tartan` command on a node.
 pub(super) struct HelperPod<'a> {
     /// The agents' DaemonSet, which provides the image and the volumes.
     pub(super) agents: &'a Value,
     pub(super) node: &'a str,
-    /// The start of the pod's name.
+    /// The prefix of the pod's name, such as `migrate`.
     pub(super) purpose: &'static str,
     pub(super) access: Access,
 }
 
 impl HelperPod<'_> {
-    /// Runs `tartan` with these arguments, and returns the JSON that it prints. The pod stays if it prints none.
+    /// Runs `tartan` with these arguments, and returns the JSON that it prints. If it prints no valid JSON, the pod is kept for
+    /// inspection.
     pub(super) fn run<T: DeserializeOwned>(&self, cluster: &Kubectl, arguments: &[&str]) -> Result<T> {
         let name = format!("{}-{}", self.purpose, self.node);
         let delete = ["delete", "pod", name.as_str(), "--namespace", NAMESPACE, "--ignore-not-found"];
@@ -62,7 +63,8 @@ impl HelperPod<'_> {
         let pod = self.agents.pointer("/spec/template/spec").unwrap_or(&Value::Null);
         let agent =
             items(pod, "/containers").find(|it| text(it, "/name") == Some("tartand")).unwrap_or(&Value::Null);
-        // Only the installer may write to the plugin's directory, and only the agent to its state.
+        // Merge the mounts of the agent and the init containers, preferring writable ones: only the installer can write to the
+        // plugin's directory, and only the agent to its state directory.
         let mut mounts: Vec<Value> = items(agent, "/volumeMounts").cloned().collect();
         for mount in items(pod, "/initContainers").flat_map(|container| items(container, "/volumeMounts")) {
             match mounts.iter_mut().find(|known| text(known, "/mountPath") == text(mount, "/mountPath")) {

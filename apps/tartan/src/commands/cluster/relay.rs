@@ -10,10 +10,11 @@ use crate::client::agent::Agent;
 use crate::client::target::Shared;
 use crate::output::print;
 
-/// Passes one request on. It is a line: the end of standard input does not reach a pod by every version of kubectl.
+/// Forwards one request to the agent and prints the answer. The request ends at a newline, because some kubectl versions do not
+/// pass the end of standard input to the pod.
 ///
 /// # Errors
-/// When the agent does not answer.
+/// Fails if the agent does not answer.
 pub(crate) fn relay(shared: &Shared) -> Result<()> {
     let mut line = String::new();
     let limit = MAX_MESSAGE as u64 + 1;

@@ -1,7 +1,7 @@
-//! `kubectl tartan uninstall`: takes Tartan off the nodes, one after the other, and then out of the cluster.
+//! `kubectl tartan uninstall`: removes Tartan from each node in turn, and then from the cluster.
 //!
-//! An agent that is ended changes nothing on its node, as that is how it is upgraded, too. So each node gets a pod that runs
-//! `tartan uninstall` in the place of the agent.
+//! Stopping an agent leaves its node unchanged, because upgrades also stop the agent. So each node gets a pod that runs `tartan
+//! uninstall` after the agent has stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
@@ -21,13 +21,14 @@ use crate::input::usage::Usage;
 use crate::output::table;
 use crate::output::{Output, json, print, print_text, say};
 
-/// The label that keeps the agent off a node. The manifest knows it.
+/// The node label that keeps the agent off a node. The DaemonSet in the manifest excludes nodes with this label.
 pub(super) const DISABLED: &str = "tartan.dev/agent=disabled";
 
-/// Uninstalls Tartan from one node or, and then the rest of it, too, from all.
+/// Uninstalls Tartan from the node given with `--node`. Without that flag, uninstalls it from all nodes and then deletes its
+/// cluster resources.
 ///
 /// # Errors
-/// When kubectl fails, or a node does not answer in time.
+/// Fails if kubectl fails, or if a node does not answer in time.
 pub(crate) fn uninstall(cluster: &Kubectl, shared: &Shared, args: &Uninstall) -> Result<ExitCode> {
     let agents = cluster.get(&["daemonset", "tartan", "--namespace", NAMESPACE]).map_err(missing)?;
     let nodes = shared.node.clone().map_or_else(|| cluster.nodes(), |node| Ok(BTreeSet::from([node])))?;
@@ -61,17 +62,17 @@ pub(crate) fn uninstall(cluster: &Kubectl, shared: &Shared, args: &Uninstall) ->
 }
 
 impl Kubectl {
-    /// The nodes that have an agent, or had one.
+    /// Returns the nodes that have a running agent, or a NodeState from an earlier agent.
     fn nodes(&self) -> Result<BTreeSet<String>, Failure> {
         let states = self.list(&["nodestates"])?;
         let names = states.iter().filter_map(|state| text(state, "/metadata/name").map(str::to_owned));
         Ok(names.chain(self.agents()?.into_iter().map(|agent| agent.node)).collect())
     }
 
-    /// The pods that lose their network, by node, as far as agents answer.
+    /// Returns the pods that will lose their network, by node. The list is empty for a node whose agent does not answer.
     fn plan(&self, nodes: &BTreeSet<String>) -> BTreeMap<String, Vec<String>> {
         let answers = Fleet::of_cluster(self).ask(|agent| agent.ask::<Vec<EndpointRow>>(&Request::Endpoints));
-        // Names the nodes whose pods are missing in the plan.
+        // Print the nodes that did not answer, because their pods are missing from the plan.
         answers.iter().for_each(|answers| drop(answers.check()));
         let mut pods: BTreeMap<String, Vec<String>> =
             nodes.iter().map(|node| (node.clone(), Vec::new())).collect();
@@ -83,7 +84,7 @@ impl Kubectl {
         pods
     }
 
-    /// Ends a node's agent, and removes from the node and from the API what is its.
+    /// Stops a node's agent, uninstalls Tartan from the node, and deletes the node's Tartan objects from the API.
     pub(super) fn clean(&self, agents: &Value, node: &str) -> Result<Uninstalled> {
         say(format_args!("node {node}: stopping the agent"));
         self.run(&["label", "node", node, "--overwrite", DISABLED], &[])?;
@@ -99,7 +100,7 @@ impl Kubectl {
         Ok(outcome)
     }
 
-    /// Deletes the objects of a node's agent.
+    /// Deletes a node's NodeState, NodeEndpoints and AddressBlocks.
     fn forget(&self, node: &str) -> Result<(), Failure> {
         self.run(&["delete", "nodestates,nodeendpoints", node, "--ignore-not-found"], &[])?;
         let blocks = self.list(&["addressblocks"])?;
@@ -114,7 +115,7 @@ impl Kubectl {
         Ok(())
     }
 
-    /// Deletes what the manifest created, but the definitions of our kinds: ClusterNetworks would go with them.
+    /// Deletes what the manifest created, except the CRDs: deleting those would also delete the ClusterNetworks.
     fn remove_rest(&self) -> Result<(), Failure> {
         say(format_args!("deleting the namespace {NAMESPACE} and the agents' RBAC permissions"));
         for role in ["tartan", "tartan-installer", "tartan-load-balancer"] {
@@ -124,7 +125,8 @@ impl Kubectl {
         let leases =
             ["delete", "rolebinding,role", "tartan", "--namespace=kube-node-lease", "--ignore-not-found"];
         self.run(&leases, &[])?;
-        // No agent may come back when the labels go, and with the labels none could after another installation.
+        // Delete the DaemonSet before the labels, or the agents would start again. The labels must be removed, or they would
+        // keep the agents of a later installation from starting.
         let agents = ["delete", "daemonset", "tartan", "--namespace", NAMESPACE, "--ignore-not-found"];
         self.run(&agents, &[])?;
         if self.list(&["daemonsets", "--all-namespaces"])?.iter().any(runs_by_label) {
@@ -136,7 +138,7 @@ impl Kubectl {
         }
         let namespace = ["delete", "namespace", NAMESPACE, "--ignore-not-found", "--timeout=60s"];
         match self.run(&namespace, &[]) {
-            // Kubernetes asks every API first whether it has something there.
+            // Before it deletes a namespace, Kubernetes asks every API service for its objects in that namespace.
             Err(failure) if failure.message.contains("timed out") => say(format_args!(
                 "the namespace {NAMESPACE} will be deleted once all API services respond; some of them may run in pods that have lost their network; check with: kubectl get apiservices"
             )),
@@ -146,12 +148,14 @@ impl Kubectl {
     }
 }
 
-/// Whether a DaemonSet chooses its nodes by the label, as that of flannel or Calico does while a cluster moves from it.
+/// Returns true if a DaemonSet selects its nodes by the label `tartan.dev/agent`, as flannel's or Calico's does during a
+/// migration.
 pub(super) fn runs_by_label(agents: &Value) -> bool {
     agents.pointer("/spec/template/spec/nodeSelector/tartan.dev~1agent").is_some()
 }
 
-/// The pods that clean nodes are made from the DaemonSet, which `kubectl delete --filename` may have taken away.
+/// Adds advice to the error for a missing DaemonSet. The cleanup pods are built from the DaemonSet, which `kubectl delete
+/// --filename` may have removed.
 fn missing(failure: Failure) -> Failure {
     if !failure.message.contains("(NotFound)") {
         return failure;

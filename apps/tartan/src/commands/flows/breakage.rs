@@ -23,7 +23,7 @@ pub(crate) struct Breakage {
     pub(crate) rows: Vec<EdgeRow>,
     /// The number of workload pairs and ports that were evaluated.
     pub(crate) checked: usize,
-    /// The number of those that were not, because too little is known of a pod.
+    /// The number of workload pairs and ports that were not evaluated, because too little is known about a pod.
     unchecked: usize,
     /// The reason why the check is incomplete.
     gap: Option<String>,
@@ -31,8 +31,8 @@ pub(crate) struct Breakage {
 }
 
 impl Breakage {
-    /// Checks the traffic of all nodes as if `objects` were applied. With `staged`, also checks it as if the staged policies were
-    /// enforced then.
+    /// Finds the observed traffic of all nodes that would be denied if `objects` were applied. If `staged` is true, also finds
+    /// the traffic that enforcing the staged policies would deny.
     pub(crate) fn find(
         shared: &Shared,
         args: &ObservedArgs,

@@ -1,4 +1,4 @@
-//! The flow logs of several nodes, and what their answers leave out.
+//! Merges the flow logs of several nodes, and reports which data is missing from them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -22,46 +22,46 @@ use crate::output::say;
 
 /// How long a node may take to answer a command.
 pub(super) const NODE_TIMEOUT: Duration = Duration::from_secs(15);
-/// The number of nodes that a message lists.
+/// Maximum number of node names in one message.
 const MAX_LISTED_NODES: usize = 8;
-/// Most applications have jobs that run less often than this.
+/// Minimum observation period without a warning (one day). Most applications have jobs that run even less often.
 const SHORT_PERIOD_MS: u64 = 86_400_000;
-/// Collected records stand in for a node that was not read if its latest one is at most this old.
+/// Maximum age of the latest record from `--flows` files (one hour) for those records to replace a node whose log was not read.
 const MAX_COLLECTED_AGE_MS: u64 = 3_600_000;
 
-/// The answers of the nodes to one query.
+/// The flow reports that the nodes returned for one query.
 pub(crate) struct ClusterLog {
     query: FlowQuery,
     reports: Vec<FlowReport>,
-    /// The sums of records that the user has collected.
+    /// The traffic sums of the records in the files given with `--flows`.
     collected: Option<FlowReport>,
     /// True if the user has limited the number of records.
     pub(crate) is_limited: bool,
-    /// An agent that has answered.
+    /// One of the agents that answered, used for follow-up requests.
     agent: Arc<Agent>,
     missing: BTreeMap<String, String>,
     /// The time that the query took.
     duration_ms: u64,
 }
 
-/// How far back an answer reaches, and what it lacks.
+/// The period and nodes that a flow query covers, and the gaps in its result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Reach {
-    /// The time from which all nodes that answered have each connection.
+    /// The time since which all responding nodes have a record of every connection.
     pub(crate) since: String,
     pub(crate) until: String,
     pub(crate) nodes: Vec<String>,
     pub(crate) lost_events: u64,
     pub(crate) warnings: Vec<String>,
-    /// Why nodes did not answer.
+    /// The reason for each node that did not answer.
     pub(crate) missing: BTreeMap<String, String>,
 }
 
 impl ClusterLog {
-    /// Asks all nodes.
+    /// Queries the flow logs of all nodes.
     ///
     /// # Errors
-    /// Fails if none answers.
+    /// Fails if no node answers.
     pub(crate) fn read(fleet: &Fleet, query: &FlowQuery) -> Result<ClusterLog> {
         let (request, start) = (Request::Flows(query.clone()), Instant::now());
         let mut replies =
@@ -79,7 +79,7 @@ impl ClusterLog {
             });
         };
         let mut reports: Vec<FlowReport> = replies.by_node.into_iter().map(|(_, report)| report).collect();
-        // Two names may lead to one machine.
+        // Remove duplicate reports: two host names may refer to the same machine.
         reports.sort_by(|one, other| one.node.cmp(&other.node));
         reports.dedup_by(|one, other| one.node == other.node);
         Ok(ClusterLog {
@@ -93,7 +93,7 @@ impl ClusterLog {
         })
     }
 
-    /// Reads the sums that a command learns from.
+    /// Reads the traffic sums from all nodes and from the `--flows` files, for commands that analyze observed traffic.
     pub(crate) fn observed(shared: &Shared, args: &ObservedArgs) -> Result<ClusterLog> {
         let query = FlowQuery { period_ms: args.since.map(millis), with_sums: true, ..FlowQuery::default() };
         let mut log = ClusterLog::read(&Fleet::new(shared, NODE_TIMEOUT)?, &query)?;
@@ -161,7 +161,7 @@ impl ClusterLog {
         }
     }
 
-    /// Returns true if the answers have all connections of a pod's address.
+    /// Returns true if the logs that were read cover all connections of the pod with this node and address.
     pub(crate) fn observes(&self, node: &str, address: IpAddr) -> bool {
         let of_node = self.reports.iter().filter(|report| report.node == node);
         let is_collected = |collected: &FlowReport| collected.nodes.iter().any(|other| other == node);
@@ -220,7 +220,7 @@ impl ClusterLog {
             .copied()
             .filter(|node| !self.has_node(node) && !self.missing.contains_key(*node))
             .collect();
-        // A host that did not answer may have another name as a node.
+        // Compare counts, not names: the `--ssh` name of a host that did not answer may differ from its node name.
         if others.len() > self.missing.keys().filter(|name| !known.contains(name)).count() {
             warnings.push(format!(
                 "the cluster's other nodes ({}) were not read; to reach other hosts, add --ssh HOST... or set TARTAN_SSH",
@@ -259,7 +259,7 @@ impl Reach {
         )
     }
 
-    /// Returns the lines about what the answer lacks.
+    /// Returns the warning and error lines about missing data.
     pub(crate) fn problems(&self) -> Vec<String> {
         let missing = self.missing.iter().map(|(node, reason)| format!("error: node {node}: {reason}"));
         self.warnings.iter().map(|warning| format!("warning: {warning}")).chain(missing).collect()

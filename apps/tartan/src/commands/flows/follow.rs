@@ -1,4 +1,4 @@
-//! `tartan flows --follow`: asks the nodes once a second, and prints what is new.
+//! `tartan flows --follow`: polls the nodes once a second, and prints new connections.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use crate::output::table;
 use crate::output::{Output, offer, offer_text, say};
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Each query also covers this much of the previous one, because the end of a connection is known only to a second.
+/// Overlap between consecutive queries. It is needed because a connection's end time is only accurate to a second.
 const OVERLAP: Duration = Duration::from_secs(3);
 /// The longest period that is read again after a node did not answer.
 const MAX_CATCH_UP: Duration = Duration::from_secs(120);
@@ -81,7 +81,7 @@ pub(super) fn run(fleet: &Fleet, mut query: FlowQuery, is_staged_only: bool, out
     }
 }
 
-/// Reports on standard error when problems appear.
+/// Prints warnings and errors to standard error when they first appear.
 struct Notes {
     shown: Vec<String>,
     /// The last time at which lost events were reported.
@@ -104,7 +104,7 @@ impl Notes {
         }
     }
 
-    /// Prints the lines that are new, apart from their counts.
+    /// Prints the lines that were not shown last time. A line that differs only in its leading count is not printed again.
     fn show(&mut self, lines: Vec<String>) {
         let kind = |line: &str| {
             line.trim_start_matches("warning: ").trim_start_matches(|c: char| c.is_ascii_digit()).to_owned()

@@ -19,7 +19,8 @@ pub(crate) struct CurrentPods<'a> {
     agent: &'a Agent,
     pub(crate) pods: Pods,
     pub(crate) cluster: Cluster,
-    /// The workloads whose traffic the log lacks in part, because of a pod's node or network.
+    /// The workloads whose traffic is partly missing from the log, because a pod's node was not read or its network is not
+    /// logged.
     pub(crate) unobserved: BTreeSet<WorkloadName>,
 }
 
@@ -91,7 +92,7 @@ pub(crate) struct StagedVerdicts {
 }
 
 impl StagedVerdicts {
-    /// Asks an agent only if there are staged policies.
+    /// Evaluates the staged policies for these edges and flows. Sends no request if there are no staged policies.
     pub(crate) fn new(log: &ClusterLog, edges: &[Edge], flows: &[Flow<'_>]) -> Result<StagedVerdicts> {
         let mut verdicts =
             StagedVerdicts { of_edges: vec![None; edges.len()], of_flows: vec![None; flows.len()] };

@@ -1,4 +1,5 @@
-//! Names the Services that connections went through. One agent lists them when needed, so that no agent has to watch them.
+//! Looks up the names of the Services that connections went through. The list is fetched from one agent on demand, so that no
+//! agent has to watch Services for this.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -10,7 +11,7 @@ use tartan_objects::object::{Object, PolicyObject};
 
 use crate::client::agent::{Agent, SERVICE};
 
-/// How long the list of Services is used.
+/// How long the list of Services is cached.
 const LIFETIME: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
@@ -22,7 +23,7 @@ pub(crate) struct ServiceNames {
 }
 
 impl ServiceNames {
-    /// Returns `NAMESPACE/NAME` of the Service that a connection's destination was translated for, or else the address itself.
+    /// Returns `NAMESPACE/NAME` of the Service with this address and port, or the address as text if there is no such Service.
     pub(crate) fn name(&mut self, address: SocketAddr, agent: &Agent) -> String {
         if self.read_at.is_none_or(|time| time.elapsed() > LIFETIME) {
             self.read(agent);
@@ -33,10 +34,11 @@ impl ServiceNames {
         self.names.get(&address.ip()).or_else(by_port).cloned().unwrap_or_else(|| address.to_string())
     }
 
-    /// While the store is unreachable, the previous names stay.
+    /// Refreshes the list of Services. Keeps the previous names while the store is unreachable.
     fn read(&mut self, agent: &Agent) {
         self.read_at = Some(Instant::now());
-        // Another proxy may implement a stored Service, and only Tartan knows those that labels declare.
+        // Both sources are needed. The store has the Services that another proxy implements, and only Tartan's own list has
+        // those that labels declare.
         if let Ok(objects) = agent.ask::<Vec<Object>>(&Request::Get { kind: SERVICE, name: None }) {
             (self.names, self.ports) = Default::default();
             for object in &objects {

@@ -30,10 +30,10 @@ const UNUSED: [&str; 7] = [
 ];
 const IPIP: &str = "VXLAN replaces IP-in-IP, and needs 30 more bytes per packet";
 
-/// Returns the network and the report.
+/// Converts a Calico export to a ClusterNetwork, and returns it with a report on each setting.
 ///
 /// # Errors
-/// If the export has no objects of Calico, or its settings do not make a valid network.
+/// Fails if the export contains no Calico objects, or if its settings do not form a valid network.
 pub(super) fn convert(export: &[Surveyed]) -> Result<(ClusterNetwork, Report), String> {
     let is_of_calico = |object: &Surveyed| {
         let group = text(&object.written, "/apiVersion").unwrap_or_default();
@@ -47,10 +47,11 @@ pub(super) fn convert(export: &[Surveyed]) -> Result<(ClusterNetwork, Report), S
         );
     }
     let mut import = Import::default();
-    // The last two are defaults only where `tartan apply` creates the network.
+    // Set `egressToNode` and `nodeSourceAddress` explicitly: these values are the defaults only if `tartan apply` creates the
+    // network.
     let keys = [("preset", "calico"), ("egressToNode", "policy"), ("nodeSourceAddress", "uplink")];
     import.spec.extend(keys.map(|(key, value)| (key.into(), value.into())));
-    // Later objects take precedence, as they do in Calico.
+    // Sort the objects by Calico's precedence: later objects override earlier ones.
     let mut ordered: Vec<&Surveyed> = export.iter().collect();
     ordered.sort_by_key(|object| match (kind(&object.written), name(&object.written)) {
         ("Installation", "overlay") => 2,
@@ -81,7 +82,7 @@ fn is_workload(written: &Value) -> bool {
     )
 }
 
-/// A setting whose fate is known only after the whole export has been read.
+/// A setting whose outcome is known only after the whole export has been read.
 struct Pending {
     object: String,
     key: &'static str,
@@ -100,7 +101,7 @@ struct Import {
     mtu: Option<Pending>,
     /// The setting that disables BGP.
     no_bgp: Option<Pending>,
-    /// The numbers of objects that are not reported key by key, by kind and by whether Tartan reads them.
+    /// The number of objects that are only counted in the report, keyed by kind and by whether Tartan reads that kind.
     counts: BTreeMap<(String, bool), usize>,
 }
 
@@ -319,7 +320,7 @@ impl Import {
                 name.strip_prefix("FELIX_").and_then(|key| felix::convert(key, value, &mut self.spec));
             match converted {
                 Some(verdict) => self.report.setting(label, name, value, verdict),
-                // Other values may be secrets.
+                // Do not print the values of other variables, because they may be secrets.
                 None => self.report.add(
                     &format!("{label} {name}"),
                     without_effect("Tartan reads Calico's objects, not this variable"),
@@ -401,7 +402,8 @@ impl Import {
     fn write_mtu(&mut self) {
         let Some(Pending { object, key, value }) = self.mtu.take() else { return };
         let bytes = value.as_u64().or_else(|| value.as_str()?.parse().ok());
-        // Encrypted VXLAN, which an IPPool may add, takes 84 bytes where WireGuard takes 60, and VXLAN takes 50 where IP-in-IP takes 20.
+        // Tartan's tunnels have longer headers than Calico's. Encrypted VXLAN, which an IPPool may add, takes 84 bytes compared
+        // with WireGuard's 60. VXLAN takes 50 bytes compared with 20 for IP-in-IP.
         let overhead = match (self.spec.contains_key("encryption"), self.pools.use_ipip()) {
             (true, _) => 24,
             (false, true) => 30,
@@ -425,7 +427,7 @@ impl Import {
     }
 }
 
-/// Returns the traffic between nodes that a network needs.
+/// Returns the ports and protocols that must be open between the nodes of a network.
 fn ports(network: &Network) -> Vec<String> {
     let Ports { numbers, has_esp, .. } = Ports::of_nodes(Some(network), false);
     let purpose = |protocol: &str, port: u16| match (protocol, port) {

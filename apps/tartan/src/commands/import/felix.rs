@@ -12,8 +12,8 @@ const READ: [&str; 3] = ["failsafeInboundHostPorts", "failsafeOutboundHostPorts"
 pub(super) const NEEDS_KUBE_PROXY: &str =
     "Tartan does not replace kube-proxy; enable kube-proxy before you migrate";
 
-/// Converts a setting that applies to all nodes into keys of `spec`. Returns `None` if the ClusterNetwork has no
-/// equivalent. Names are compared without case, because environment variables have none.
+/// Converts a setting that applies to all nodes into keys of `spec`. Returns `None` if the ClusterNetwork has no equivalent.
+/// Names are compared case-insensitively, because environment variables spell them in upper case.
 pub(super) fn convert(key: &str, value: &Value, spec: &mut Map<String, Value>) -> Option<Verdict> {
     let text = value.as_str().map_or_else(|| value.to_string(), str::to_ascii_lowercase);
     // Felix accepts these words for true (felix/config/param_types.go).
@@ -58,7 +58,7 @@ pub(super) fn set_vxlan(spec: &mut Map<String, Value>, key: &str, number: u32) {
     }
 }
 
-/// Returns the fate of a FelixConfiguration's setting that is not converted.
+/// Returns the import outcome for a FelixConfiguration setting that is not converted.
 pub(super) fn verdict(key: &str, value: &Value) -> Verdict {
     match calico::difference(FELIX, key, value) {
         Some((_, advice)) => without_effect(advice),

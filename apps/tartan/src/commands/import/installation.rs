@@ -10,10 +10,10 @@ use super::report::{Verdict, changed, entries, kept, without_effect};
 /// Converts an entry of `calicoNetwork.ipPools` to the IPPool that the operator would create.
 ///
 /// # Errors
-/// If the entry is not a valid pool.
+/// Fails if the entry is not a valid pool.
 pub(super) fn pool(entry: &Value) -> Result<IpPoolSpec, String> {
     let is_ipv6 = entry.get("cidr").and_then(Value::as_str).is_some_and(|cidr| cidr.contains(':'));
-    // The operator's defaults differ by family.
+    // The operator's defaults differ between IPv4 and IPv6.
     let mut spec: Map<String, Value> = Map::new();
     spec.insert("natOutgoing".into(), (!is_ipv6).into());
     let mut encapsulation = if is_ipv6 { "None" } else { "IPIP" };
@@ -47,7 +47,7 @@ pub(super) fn pool(entry: &Value) -> Result<IpPoolSpec, String> {
     }
 }
 
-/// Returns the fate of a key of `calicoNetwork` that the ClusterNetwork has no equivalent for.
+/// Returns the import outcome for a key of `calicoNetwork` that has no equivalent in the ClusterNetwork.
 pub(super) fn of_network(key: &str, value: &Value) -> Verdict {
     match (key, value.as_str()) {
         ("linuxDataplane", Some("BPF" | "VPP")) => changed(NEEDS_KUBE_PROXY),
@@ -65,7 +65,7 @@ pub(super) fn of_network(key: &str, value: &Value) -> Verdict {
     }
 }
 
-/// Returns the fate of a key of `spec` other than `calicoNetwork`.
+/// Returns the import outcome for a key of `spec` other than `calicoNetwork`.
 pub(super) fn of_spec(key: &str, value: &Value) -> Verdict {
     let word = |pointer: &str| value.pointer(pointer).and_then(Value::as_str).unwrap_or("Calico");
     let directory =

@@ -1,11 +1,11 @@
-//! Calico's address pools, from IPPools or from an Installation, as settings of a ClusterNetwork.
+//! Converts Calico's address pools, from IPPools or from an Installation, to settings of a ClusterNetwork.
 
 use serde_json::{Map, Value, json};
 use tartan_model::{Cidr, Path, Pool};
 use tartan_objects::calico::{AssignmentMode, IpPoolSpec, ObjectSelector, TunnelMode};
 use tartan_objects::network::Preset;
 
-/// The pools of an export.
+/// The address pools in a Calico export.
 #[derive(Debug, Default)]
 pub(super) struct Pools(pub(super) Vec<IpPoolSpec>);
 
@@ -15,7 +15,7 @@ impl Pools {
         self.0.iter().filter(|pool| pool.is_for_pods() && !pool.disabled)
     }
 
-    /// Returns the mode of the pool that uses a tunnel most often.
+    /// Returns the highest tunnel mode among the active pools, in the order `Never`, `CrossSubnet`, `Always`.
     pub(super) fn tunnel_mode(&self) -> TunnelMode {
         self.active().filter_map(IpPoolSpec::tunnel_mode).max().unwrap_or(TunnelMode::Never)
     }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde_json::Value;
 
-/// Longer values are cut off in the report.
+/// Maximum number of characters of a value in the report. Longer values are truncated.
 const MAX_VALUE: usize = 80;
 
 /// The outcome of importing a setting. The report uses this order, so that the most important lines come last.
@@ -15,7 +15,7 @@ pub(super) enum Fate {
     WithoutEffect,
 }
 
-/// The fate of a setting, and an explanation, which may be empty.
+/// The outcome of importing a setting, and an explanation, which may be empty.
 pub(super) type Verdict = (Fate, String);
 
 pub(super) fn kept(note: &str) -> Verdict {
@@ -38,13 +38,13 @@ pub(super) struct Report {
 }
 
 impl Report {
-    /// Records the fate of something that is not a single setting.
+    /// Records the outcome for an item that is not a single setting, such as a whole object.
     pub(super) fn add(&mut self, subject: &str, (fate, note): Verdict) {
         let line = if note.is_empty() { subject.into() } else { format!("{subject}: {note}") };
         self.lines.push((fate, line.replace(char::is_control, " ")));
     }
 
-    /// Records the fate of one key of an object.
+    /// Records the outcome for one key of an object.
     pub(super) fn setting(&mut self, object: &str, key: &str, value: &Value, verdict: Verdict) {
         let mut text =
             value.as_str().filter(|text| !text.is_empty()).map_or_else(|| value.to_string(), Into::into);
@@ -68,7 +68,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// Returns the keys of an object that have a value.
+/// Returns the keys and values of a JSON object, skipping null values.
 pub(super) fn entries(object: Option<&Value>) -> impl Iterator<Item = (&str, &Value)> {
     let all = object.and_then(Value::as_object).into_iter().flatten();
     all.map(|(key, value)| (key.as_str(), value)).filter(|(_, value)| !value.is_null())

@@ -1,5 +1,5 @@
-//! Generates the schema of the Helm chart's values from the definition of a ClusterNetwork. Without it, Helm takes any key: with
-//! `--set preset=canal` it would install a network that enforces no policies.
+//! Generates the schema of the Helm chart's values from the definition of a ClusterNetwork. Without a schema, Helm accepts any
+//! key: it would ignore `--set preset=canal` and install a network that enforces no policies.
 
 use serde_json::{Value, json};
 use tartan_docs::assert_generated_file;
@@ -58,7 +58,7 @@ fn values_schema() -> Value {
             "tolerations": {"type": "array", "items": {"type": "object"}},
             "network": network,
             FORMER_KEY: {},
-            // A chart that depends on this one passes these on.
+            // A parent chart passes these keys to its dependencies.
             "global": {},
             "enabled": {},
         },

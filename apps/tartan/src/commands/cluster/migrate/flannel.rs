@@ -1,4 +1,4 @@
-//! The cluster's flannel or Canal, and whether its nodes can share a network with Tartan's.
+//! Finds the cluster's flannel or Canal installation, and checks that its nodes can share a network with Tartan's nodes.
 
 use std::fmt;
 
@@ -16,10 +16,10 @@ use crate::output::say;
 /// The prefix of flannel's annotations on Nodes.
 pub(super) const ANNOTATIONS: &str = "flannel.alpha.coreos.com/";
 
-/// The previous network.
+/// The flannel or Canal installation that the cluster migrates from.
 pub(super) struct Flannel {
     daemon_set: Value,
-    /// Its `net-conf.json` and `--ip-masq`, as a network.
+    /// flannel's `net-conf.json` and `--ip-masq` flag, converted to a Tartan network.
     network: Network,
 }
 
@@ -79,23 +79,24 @@ impl Flannel {
         self.has_container("calico-node")
     }
 
-    /// flannel's chart can add a container that enforces NetworkPolicies.
+    /// Returns true if the installation enforces NetworkPolicies. Canal does, and flannel's chart can add a container that
+    /// does.
     fn enforces_policies(&self) -> bool {
         self.is_canal() || self.has_container("kube-network-policies")
     }
 
-    /// Returns the ranges of its pods.
+    /// Returns flannel's pod address ranges.
     pub(super) fn ranges(&self) -> Vec<Cidr> {
         self.network.ranges().collect()
     }
 
-    /// Returns true if the Pod belongs to its DaemonSet.
+    /// Returns true if the Pod belongs to flannel's DaemonSet.
     pub(super) fn owns(&self, pod: &Value) -> bool {
         items(pod, "/metadata/ownerReferences")
             .any(|owner| owner.get("uid") == self.daemon_set.pointer("/metadata/uid"))
     }
 
-    /// Returns the flags of `tartan manifest` for a network that fits.
+    /// Returns the flags of `tartan manifest` that create a network compatible with this flannel.
     pub(super) fn manifest_flags(&self) -> String {
         let Network { vxlan, masquerade, mtu, .. } = &self.network;
         let pools: Vec<String> =
@@ -110,7 +111,8 @@ impl Flannel {
         )
     }
 
-    /// Describes the settings because of which pods of this network and of `tartan` would not work together, or lose their policies.
+    /// Describes the settings that differ between flannel and the network `tartan`, if they would break traffic between pods or
+    /// disable their policies.
     pub(super) fn mismatch(&self, tartan: &Network, is_undo: bool) -> Option<String> {
         let own = &self.network;
         if own.paths != [Path::Vxlan] || own.encryption != Encryption::Off {
@@ -143,7 +145,7 @@ impl Flannel {
         })
     }
 
-    /// Returns the reasons why the nodes that run this network are not ready for the DaemonSet `agents`.
+    /// Returns the reasons why nodes that still run flannel cannot work with Tartan's DaemonSet `agents`.
     pub(super) fn node_problems(&self, agents: &Value, nodes: &[Value]) -> Vec<String> {
         let problem = |affects: &dyn Fn(&Value) -> bool, message: &str| {
             let affected = nodes

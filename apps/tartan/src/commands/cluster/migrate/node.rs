@@ -31,7 +31,7 @@ pub(super) struct NodeMove<'a> {
 }
 
 impl NodeMove<'_> {
-    /// Returns the reasons that the API shows why the node cannot move. This changes nothing.
+    /// Returns the problems, visible through the Kubernetes API, that prevent migrating this node. Changes nothing.
     pub(super) fn problems(&self) -> Result<Vec<String>> {
         let node = self.node()?;
         let mut problems = Vec::new();
@@ -91,11 +91,11 @@ impl NodeMove<'_> {
         self.drain(drain_timeout)?;
         self.report(&format!("replacing Tartan's agent with {}", self.flannel));
         self.cluster.run(&["label", "node", self.name, "--overwrite", DISABLED], &[])?;
-        // A pod that started now would get its address from Tartan.
+        // Wait until the agent has stopped. Before that, a new pod would still get its address from Tartan.
         wait("the agent has not stopped", || {
             Ok(self.cluster.agents()?.iter().all(|agent| agent.node != self.name))
         })?;
-        // Once its configuration is installed, deleting a pod needs no agent.
+        // Once flannel's CNI configuration is installed, pods can be deleted without Tartan's agent.
         let late = format!("the pod of {} has not started", self.flannel);
         wait(&late, || {
             Ok(self.pods()?.iter().any(|pod| self.flannel.owns(pod) && has_condition(pod, "Initialized")))
@@ -103,7 +103,8 @@ impl NodeMove<'_> {
         let replaced = self.delete_attached_pods()?;
         let outcome = self.cluster.clean(self.agents, self.name)?;
         ensure!(outcome.failed.is_empty(), "Tartan was not removed completely: {:?}", outcome.failed);
-        // flanneld has failed while Tartan's VXLAN device existed. A new pod also replaces a paused CNI configuration.
+        // Restart flannel's pod: flanneld failed while Tartan's VXLAN device existed. The new pod also replaces a paused CNI
+        // configuration.
         self.delete(self.pods()?.iter().filter(|pod| self.flannel.owns(pod)))?;
         let late = format!("the pod of {} is not ready", self.flannel);
         wait(&late, || Ok(self.pods()?.iter().any(|pod| self.flannel.owns(pod) && is_ready(pod))))?;
@@ -138,7 +139,7 @@ impl NodeMove<'_> {
         Ok(())
     }
 
-    /// Deletes the pods that a drain leaves, and returns their owners.
+    /// Deletes the pods that remain in the pod network after a drain, and returns the UIDs of their owners.
     fn delete_attached_pods(&self) -> Result<Vec<Value>> {
         let pods = self.attached_pods()?;
         if !pods.is_empty() {
@@ -212,7 +213,8 @@ impl NodeMove<'_> {
         })?)
     }
 
-    /// Removes flanneld's annotations from the last node. On the other nodes, the agents have taken them over, and remove them.
+    /// Removes flanneld's annotations from this node if it is the last to migrate. On the other nodes, the agents have taken
+    /// over the annotations and remove them.
     fn remove_last_annotations(&self) -> Result<()> {
         if self.cluster.list(&["nodes"])?.iter().any(is_disabled) {
             return Ok(());

@@ -1,11 +1,11 @@
-//! Figures with many peers: adding a pod, starting from nothing, and what foreign changes cost. Run by
+//! Benchmarks with many peers: adding a pod, starting the agent, and the cost of changes to other programs' interfaces. Run by
 //! `cargo xtask bench`.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 use std::os::fd::AsFd;
@@ -14,13 +14,13 @@ use std::time::Duration;
 use tartan_kernel::{Rtnl, netns};
 use tartan_scenarios::{CROWD_POOLS, Container, KernelBefore, Lab, figures, pod_of_peer};
 
-/// Pods added and deleted in a row.
+/// Number of pods that are added and deleted one after another.
 const PODS: usize = 200;
-/// Entries that other nodes' pods would have; this release publishes none, so they are of a kind that it passes over.
+/// Number of endpoint entries in the store for pods on other nodes.
 const ENDPOINTS: usize = 10_000;
-/// Foreign links set up and down.
+/// Number of times that another program's link is set up and down.
 const TURNS: u32 = 2_500;
-/// How long an agent may take to program all its peers.
+/// Maximum time for an agent to program the routes to all its peers.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 #[test]
@@ -44,7 +44,7 @@ fn scale() {
     println!("BENCH-END");
 }
 
-/// A lab of one node whose store tells of many others.
+/// Starts a lab with one real node, and writes entries for `peers` other nodes to its store.
 fn lab_with(peers: usize) -> Lab {
     let dual = ["--nodes", "1", "--pods", "0", "--family", "dual"];
     let lab = Lab::up("bench", &[&dual[..], &["--set", CROWD_POOLS, "--set", "attachment=routed"]].concat());
@@ -53,7 +53,7 @@ fn lab_with(peers: usize) -> Lab {
     lab
 }
 
-/// Has the peers publish pods, as they do where policies are enforced.
+/// Writes endpoint entries for the peers' pods to the store, as peers do when policies are enforced.
 fn publish_endpoints(lab: &Lab, peers: usize) {
     let endpoint = |n: usize| pod_of_peer(n % peers, n / peers, Some("app=web"));
     lab.write_entries(&(0..ENDPOINTS).map(endpoint).collect::<Vec<_>>());
@@ -62,7 +62,8 @@ fn publish_endpoints(lab: &Lab, peers: usize) {
 
 fn adds(lab: &Lab, peers: usize) {
     let containers: Vec<Container> = (0..PODS).map(|n| Container::make(lab, "n1", n)).collect();
-    // VERSION is the start of a process, STATUS that and a question to the agent: what ADD takes more is its own.
+    // VERSION measures the start of the plugin process. STATUS adds one request to the agent. Any further time in ADD is the
+    // cost of ADD itself.
     let quick: &[(u8, f64)] = &[(50, 2.0)];
     for (command, aim) in [("VERSION", &[][..]), ("STATUS", &[]), ("ADD", quick), ("DEL", quick)] {
         let times = containers.iter().map(|container| {
@@ -75,10 +76,10 @@ fn adds(lab: &Lab, peers: usize) {
     }
 }
 
-/// What the kernel tells of links that are not ours.
+/// Measures the agent's CPU time for kernel notifications about links that Tartan does not own.
 fn foreign_links(lab: &Lab) {
     let node = netns::open(&lab.netns("n1")).expect("the node's namespace");
-    let mut rtnl = Rtnl::open_in(node.as_fd()).expect("its kernel");
+    let mut rtnl = Rtnl::open_in(node.as_fd()).expect("a netlink socket");
     let link = "foreign0".parse().unwrap();
     rtnl.add_bridge(&link, 1500.try_into().unwrap()).expect("a bridge");
     lab.wait_until_at_rest("n1");
@@ -89,7 +90,7 @@ fn foreign_links(lab: &Lab) {
     }
     lab.wait_until_at_rest("n1");
     let used = figures::cpu(lab.agent("n1")) - before;
-    rtnl.delete_link(&link).expect("to delete it");
+    rtnl.delete_link(&link).expect("to delete the bridge");
     let thousand = used.as_secs_f64() * 1e3 / f64::from(2 * TURNS) * 1e3;
     figures::row(
         "CPU time for 1,000 changes to other programs' interfaces",
@@ -98,7 +99,7 @@ fn foreign_links(lab: &Lab) {
     );
 }
 
-/// From the start of the process until every peer is programmed.
+/// Measures the agent from the start of its process until the routes to all peers are programmed.
 fn cold_start(lab: &Lab, peers: usize, kernel: KernelBefore) {
     let start = lab.measure_start("n1", kernel, || lab.wait_for_routes("n1", peers, PATIENCE));
     let what = |figure: &str| format!("{kernel}, {peers} peers: {figure}");

@@ -1,10 +1,10 @@
-//! `tartan init` and `tartan join`: from running agents to pods that reach each other.
+//! Tests of `tartan init` and `tartan join`. They start with running agents and end with pods that reach each other.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 use std::time::Duration;
@@ -15,7 +15,7 @@ use tartan_scenarios::{Container, Lab, wait_until};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Takes a node's network away, as if nobody had set up the machine yet.
+/// Deletes the default network and the node's CNI configuration, as if the machine had not been set up yet.
 fn without_network(lab: &Lab, node: &str) {
     lab.verb(node, &["delete", "clusternetwork", "default"]).ok();
     for list in std::fs::read_dir(lab.file(node, "cni/net.d")).unwrap() {
@@ -43,19 +43,19 @@ fn init_makes_a_network_and_tells_the_runtime() {
     assert!(done["notes"].to_string().contains("fast path"), "{done}");
     let list = lab.file("n1", "cni/net.d/10-tartan.conflist");
     assert_eq!(done["written"], serde_json::json!([list]), "{done}");
-    // The configuration works as the runtime has it.
+    // The CNI configuration file that `init` wrote for the runtime works.
     let text: serde_json::Value = serde_json::from_slice(&std::fs::read(&list).unwrap()).unwrap();
     assert_eq!(text["plugins"][0]["socket"], lab.file("n1", "tartand.sock").to_str().unwrap());
     lab.wait_until_healthy(&["n1"]);
     let container = Container::make(&lab, "n1", 1);
     assert!(container.add()["ips"][0]["address"].as_str().unwrap().starts_with("10.7."));
     container.del();
-    // The second time nothing is changed, and a network that is there is not replaced.
+    // A second `init` changes nothing, and does not replace the existing network.
     let again = lab.ask("n1", &["init"]);
     assert_eq!((&again["networks"], &again["written"]), (&done["networks"], &serde_json::json!([])));
     let refused = lab.verb("n1", &["init", "--pool", "10.8.0.0/16"]);
     assert!(refused.code == 2 && refused.stderr.contains("a network already exists"), "{refused:?}");
-    // A file supports one machine.
+    // `join` fails because a store in a local file supports only one machine.
     let refused = lab.verb("n1", &["join"]);
     assert!(refused.code == 2 && refused.stderr.contains("supports one machine"), "{refused:?}");
 }
@@ -63,7 +63,7 @@ fn init_makes_a_network_and_tells_the_runtime() {
 #[test]
 fn a_machine_joins_by_the_line_of_another() {
     let lab = Lab::up("t-setup", &["--nodes", "2", "--pods", "1", "--store", "etcd"]);
-    // n2 was installed by itself, with a store of its own.
+    // Make n2 a standalone installation with its own store.
     let config = lab.file("n2", "tartand.toml");
     let text = std::fs::read_to_string(&config).unwrap();
     let store = text.lines().find(|line| line.starts_with("store ")).unwrap().to_owned();
@@ -74,20 +74,20 @@ fn a_machine_joins_by_the_line_of_another() {
     let words: Vec<&str> = line.split_whitespace().collect();
     assert!(words.starts_with(&["tartan", "join"]), "{line}");
     let pid = lab.agent("n2");
-    // A store that does not answer is not kept.
+    // Joining an unreachable store fails and leaves the configuration unchanged.
     let before = std::fs::read_to_string(&config).unwrap();
     let mistyped = format!("{}:1", words[2].trim_end_matches(":2379"));
     let refused = lab.verb("n2", &["join", &mistyped]);
     assert!(refused.code == 3 && refused.stderr.contains("previous store again"), "{refused:?}");
     assert_eq!(std::fs::read_to_string(&config).unwrap(), before);
-    // It is back at its own store, in which there is no network.
+    // The agent uses its own store again, which contains no network.
     let status = || lab.verb("n2", &["status", "-o", "json"]);
-    wait_until("the store of before answers", PATIENCE, || {
+    wait_until("the previous store answers", PATIENCE, || {
         let status = status();
         status.code < 2 && status.json()["store"]["kind"] == "sqlite"
     });
     lab.verb("n2", &words[1..]).ok();
-    assert_eq!(lab.agent("n2"), pid, "the process is the same for its supervisor");
+    assert_eq!(lab.agent("n2"), pid, "the agent keeps its PID for its supervisor");
     assert!(std::fs::read_to_string(&config).unwrap().contains(&store));
     lab.lab(&["pod", "add", "p3", "--node", "n2"]).ok();
     assert!(lab.full_within(PATIENCE).is_some());
@@ -97,7 +97,7 @@ fn a_machine_joins_by_the_line_of_another() {
 fn machines_become_a_mesh_by_the_line_of_the_first() {
     let lab = Lab::up("t-setup", &["--nodes", "2", "--pods", "0"]);
     lab.verb("n1", &["delete", "clusternetwork", "default"]).ok();
-    // On machines `tartan init` makes it, and people copy it to the others.
+    // On real machines, `tartan init` creates the password file, and the user copies it to the other machines.
     let password = lab.file("n1", "password");
     std::fs::write(&password, "correct horse battery staple\n").unwrap();
     for node in ["n1", "n2"] {
@@ -107,7 +107,7 @@ fn machines_become_a_mesh_by_the_line_of_the_first() {
     }
     let done = lab.ask("n1", &["init", "--preset", "weave"]);
     assert_eq!(done["networks"], serde_json::json!(["default"]), "{done}");
-    wait_until("n1 has an address for others", PATIENCE, || lab.verb("n1", &["join"]).code == 0);
+    wait_until("n1 prints a join command", PATIENCE, || lab.verb("n1", &["join"]).code == 0);
     let line = lab.verb("n1", &["join"]).ok().stdout;
     assert_eq!(line, "tartan join gossip://172.30.0.1\n");
     let words: Vec<&str> = line.split_whitespace().collect();
@@ -130,11 +130,11 @@ fn a_reload_takes_a_new_configuration_and_refuses_a_wrong_one() {
     let log = || std::fs::read_to_string(lab.file("n1", "tartand.log")).unwrap();
     std::fs::write(&file, format!("{text}nonsense = 1\n")).unwrap();
     kill(agent, Signal::SIGHUP).unwrap();
-    wait_until("the mistake is told", PATIENCE, || log().contains("unknown field `nonsense`"));
+    wait_until("the configuration error is logged", PATIENCE, || log().contains("unknown field `nonsense`"));
     assert_eq!(lab.verb("n1", &["status"]).code, 0);
     std::fs::write(&file, format!("{text}probes = false\n")).unwrap();
     kill(agent, Signal::SIGHUP).unwrap();
-    wait_until("it starts again", PATIENCE, || log().matches(") is listening on ").count() == 2);
+    wait_until("the agent restarts", PATIENCE, || log().matches(") is listening on ").count() == 2);
     lab.wait_until_healthy(&["n1"]);
     lab.assert_full(2, &[]);
 }

@@ -1,10 +1,10 @@
-//! A lab leaves nothing behind, whatever became of it, and labs do not meet.
+//! Tests that `lab down` removes everything, whatever state the lab is in, and that labs do not interfere with each other.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 use std::path::Path;
@@ -34,7 +34,7 @@ fn down_finds_a_lab_whose_agents_were_killed_and_whose_files_are_gone() {
         // An exiting process leaves its namespace first, so `down` could neither find it nor wait for it.
         lab.end_agent(node, Signal::SIGKILL);
     }
-    remove_folder(&Path::new("/run/tartan-lab").join(lab.name())).expect("the lab's files go");
+    remove_folder(&Path::new("/run/tartan-lab").join(lab.name())).expect("the lab's files are removed");
     lab.down();
     before.assert_unchanged();
 }
@@ -48,7 +48,7 @@ fn down_ends_what_people_left_running_in_a_lab() {
         .args(["lab", "--name", lab.name(), "exec", "p1", "--", "sleep", "300"])
         .spawn()
         .expect("sleep starts");
-    // `tartan` becomes the command.
+    // `tartan lab exec` replaces itself with the command, so the process keeps its ID.
     let name = format!("/proc/{}/comm", left.id());
     wait_until("sleep runs in the pod", Duration::from_secs(10), || {
         std::fs::read_to_string(&name).is_ok_and(|name| name == "sleep\n")

@@ -1,4 +1,4 @@
-//! A node with its agent, as a test tells its story.
+//! A simulated node and its agent, driven step by step by a test.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -39,24 +39,24 @@ use crate::cluster::{Connection, MemoryCluster};
 use crate::kernel::{AgentDied, FakeKernel, FakeNode};
 use crate::tunnel::FakeTunnel;
 
-/// A file system in memory, where there is one: nothing waits for a disk.
+/// Directory on an in-memory file system. It is used if it exists, so that tests do not wait for the disk.
 const MEMORY: &str = "/dev/shm";
-/// The name of the network that pods are added to, and what the runtime calls it.
+/// Name of the network that pods are added to, and of its CNI configuration list.
 const NETWORK: &str = "default";
-/// After so many ticks at one time an agent does not come to rest.
+/// Maximum number of ticks at one simulated instant. An agent that needs more is assumed to be in an endless loop.
 const RESTLESS: usize = 100;
 
-/// A node with its agent. What was asked of it is done by the next tick.
+/// A simulated node with its agent. Requests are queued, and processed by the next tick.
 pub struct TestAgent {
-    /// The node's kernel.
+    /// The node's simulated kernel.
     pub kernel: FakeNode,
     identity: Identity,
     cluster: MemoryCluster,
     folder: TempDir,
-    /// None while no agent runs.
+    /// The running agent, or `None` while it is down.
     running: Option<Running>,
     has_requests: bool,
-    /// How often the machine was started again.
+    /// Number of times that the machine has rebooted.
     boots: usize,
 }
 
@@ -68,35 +68,36 @@ struct Running {
     authorizer: Arc<FakeAuthorizer>,
 }
 
-/// An answer that may not have come yet.
+/// The agent's reply to a request. It may not have arrived yet.
 pub struct Answer<T>(Receiver<Result<T, Failure>>);
 
 impl<T> Answer<T> {
-    /// The answer, if it has come since this was last asked.
+    /// Takes the reply, or returns `None` if it has not arrived or was already taken.
     pub fn get(&self) -> Option<Result<T, Failure>> {
         self.0.try_recv().ok()
     }
 
-    /// What was asked for.
+    /// Returns the value of a successful reply. Panics if there is no reply or the request failed.
     #[track_caller]
     pub fn ok(self) -> T {
-        self.get().expect("it was answered").expect("it was served")
+        self.get().expect("the agent replied").expect("the request succeeded")
     }
 
-    /// Why it was not served.
+    /// Returns the reply's failure code. Panics if there is no reply or the request succeeded.
     #[track_caller]
     pub fn code(self) -> FailureCode {
-        self.get().expect("it was answered").err().expect("it was refused").code
+        self.get().expect("the agent replied").err().expect("the request failed").code
     }
 }
 
 impl TestAgent {
-    /// A new node of this number, with an agent that has not ticked yet.
+    /// Creates the node `n{number}` and starts its agent, without running a tick.
     pub fn start(cluster: &MemoryCluster, number: u16) -> TestAgent {
         TestAgent::start_as(cluster, number, &format!("n{number}"), false)
     }
 
-    /// The same with a name, which `takes_over` takes from a living node.
+    /// Like [`TestAgent::start`], but with a custom node name. If `takes_over` is true, the agent takes the name even if a live
+    /// node holds it.
     pub fn start_as(cluster: &MemoryCluster, number: u16, name: &str, takes_over: bool) -> TestAgent {
         let folder = tempfile::tempdir_in(MEMORY).or_else(|_| tempfile::tempdir()).expect("a folder");
         let [high, low] = number.to_be_bytes();
@@ -163,52 +164,51 @@ impl TestAgent {
         self.folder.path().join("state")
     }
 
-    /// The node's id.
     pub fn id(&self) -> NodeId {
         self.identity.id
     }
 
-    /// Whether the agent runs.
+    /// Returns true if the agent is running.
     pub fn is_running(&self) -> bool {
         self.running.is_some()
     }
 
-    /// The cluster as this agent reaches it.
+    /// Returns this agent's connection to the cluster.
     pub fn connection(&self) -> &dyn ClusterBackend {
         self.running().connection.as_ref()
     }
 
-    /// The sleeve of this agent.
+    /// Returns this agent's fake sleeve (userspace tunnel).
     pub fn tunnel(&self) -> &FakeTunnel {
         &self.running().tunnel
     }
 
-    /// What answers the proxies of this agent's pods.
+    /// Returns the fake authorization server for the proxies of this agent's pods.
     pub fn authorizer(&self) -> &FakeAuthorizer {
         &self.running().authorizer
     }
 
-    /// Asks the event loop what it would answer a proxy, which takes a tick.
+    /// Sends a proxy's authorization request to the event loop, runs one tick, and returns the answer.
     pub fn ask_for_proxy(&mut self, question: ProxyQuestion) -> ProxyAnswer {
         let (sender, answered) = channel();
-        let answer = move |answer| sender.send(answer).expect("somebody waits for it");
+        let answer = move |answer| sender.send(answer).expect("the receiver is waiting");
         let ask = self.running().inbox.proxy_questions();
         assert!(ask(question, Box::new(answer)), "the agent takes questions");
         self.tick();
         answered.recv().expect("the agent answers within a tick")
     }
 
-    /// Has the sleeve report something.
+    /// Sends the agent an event as if it came from the sleeve (userspace tunnel).
     pub fn report_tunnel(&mut self, event: TunnelEvent) {
         self.put(Event::Tunnel(event));
     }
 
-    /// Where other threads put events for this agent, which takes them with its next tick.
+    /// Returns the inbox through which other threads send events to this agent. The next tick processes them.
     pub fn inbox(&self) -> Inbox {
         self.running().inbox.clone()
     }
 
-    /// Hands an event to the agent.
+    /// Queues an event for the agent's next tick.
     pub fn put(&mut self, event: Event) {
         assert!(self.running().inbox.put(event), "the agent takes events");
         self.has_requests = true;
@@ -218,7 +218,7 @@ impl TestAgent {
         self.running.as_ref().expect("the agent runs")
     }
 
-    /// Has the agent tick once. Returns why it ended, if it did; one that was killed has no reason.
+    /// Runs one tick. Returns the reason if the agent exited, and `None` if it is still running or was killed.
     pub fn tick(&mut self) -> Option<Exit> {
         let now = self.cluster.now();
         let running = self.running.as_mut()?;
@@ -237,7 +237,7 @@ impl TestAgent {
         }
     }
 
-    /// Whether the agent has a reason to tick now.
+    /// Returns true if the agent needs a tick: a deadline has passed, or events are pending.
     pub fn is_due(&self) -> bool {
         let now = self.cluster.now();
         let is_late = |running: &Running| running.agent.deadline(now).is_some_and(|at| at <= now);
@@ -248,12 +248,13 @@ impl TestAgent {
             || self.kernel.has_events()
     }
 
-    /// Lets a round pass: what came in waits for the next one.
+    /// Skips the agent in this round, and keeps it due for the next one.
     pub(crate) fn postpone(&mut self) {
         self.has_requests = true;
     }
 
-    /// Has the cluster carry out commands and the agent tick until there is nothing left to do at this time.
+    /// Runs the cluster's commands and the agent's ticks until both are idle, without advancing time. Returns the reason if the
+    /// agent exited.
     #[track_caller]
     pub fn settle(&mut self) -> Option<Exit> {
         for _ in 0..RESTLESS {
@@ -265,10 +266,10 @@ impl TestAgent {
                 return Some(exit);
             }
         }
-        panic!("the agent does not come to rest");
+        panic!("the agent does not become idle");
     }
 
-    /// Lets so many seconds pass, during which the agent does what it has to.
+    /// Advances time one second at a time, and lets the agent settle after each. Returns the reason if the agent exited.
     #[track_caller]
     pub fn wait(&mut self, seconds: u64) -> Option<Exit> {
         for _ in 0..seconds {
@@ -280,19 +281,19 @@ impl TestAgent {
         None
     }
 
-    /// Kills the agent; its kernel, its journal and its name stay.
+    /// Kills the agent. Its kernel state, its journal and the lease on its name remain.
     pub fn kill(&mut self) {
         self.running = None;
         self.cluster.disconnect(&self.id());
     }
 
-    /// Kills the agent if it runs, and starts another on the same node.
+    /// Kills the agent if it is running, and starts a new one on the same node.
     pub fn restart(&mut self) {
         self.kill();
         self.run(false);
     }
 
-    /// Starts the machine again after a power failure: the namespaces of these pods are gone, and nobody deletes the pods.
+    /// Simulates a reboot after a power failure. The namespaces of `pods` disappear, and the runtime sends no DEL for them.
     pub fn reboot(&mut self, pods: &[&str]) {
         self.kill();
         pods.iter().for_each(|pod| self.kernel.delete_netns(pod));
@@ -300,27 +301,27 @@ impl TestAgent {
         self.run(false);
     }
 
-    /// Adds a pod, in the network namespace of that name.
+    /// Sends a CNI ADD for a pod, in a network namespace with the same name.
     pub fn add(&mut self, pod: &str) -> Answer<Added> {
         self.add_with(pod, |_| {})
     }
 
-    /// The same with another request.
+    /// Like [`TestAgent::add`], but lets `change` modify the request first.
     pub fn add_with(&mut self, pod: &str, change: impl FnOnce(&mut Add)) -> Answer<Added> {
         self.send_add(pod, pod, change, || false)
     }
 
-    /// Adds a container in the network namespace of another name.
+    /// Sends a CNI ADD for `container`, in the network namespace named `netns`.
     pub fn add_in(&mut self, netns: &str, container: &str) -> Answer<Added> {
         self.send_add(netns, container, |_| {}, || false)
     }
 
-    /// Adds a pod for a client that is gone before the agent begins.
+    /// Sends a CNI ADD whose client disconnects before the agent starts processing it.
     pub fn add_abandoned(&mut self, pod: &str) -> Answer<Added> {
         self.send_add(pod, pod, |_| {}, || true)
     }
 
-    /// Adds a pod for a client that goes away once the agent has begun.
+    /// Sends a CNI ADD whose client disconnects after the agent has started processing it.
     pub fn add_abandoned_halfway(&mut self, pod: &str) -> Answer<Added> {
         let has_begun = AtomicBool::new(false);
         self.send_add(pod, pod, |_| {}, move || has_begun.swap(true, Ordering::Relaxed))
@@ -353,25 +354,25 @@ impl TestAgent {
         self.request(|reply| Event::Pod(PodRequest::Add { add, netns, is_abandoned, reply }))
     }
 
-    /// Deletes a pod's interface.
+    /// Sends a CNI DEL for a pod.
     pub fn del(&mut self, pod: &str) -> Answer<()> {
         self.request(|reply| Event::Pod(PodRequest::Del { key: key(pod), reply }))
     }
 
-    /// Deletes a pod's interface while no agent runs: the plugin leaves that to the next one.
+    /// Simulates a CNI DEL while the agent is down. The plugin records it in the journal for the next agent.
     pub fn del_while_away(&self, pod: &str) {
-        assert!(!self.is_running(), "an agent would be asked");
+        assert!(!self.is_running(), "the agent must be down");
         self.open_journal().begin_dels([&key(pod)].into_iter()).expect("the journal can be written");
     }
 
-    /// Deletes the interfaces of all pods but these.
+    /// Sends a CNI GC, which deletes the interfaces of all pods except those in `valid`.
     pub fn gc(&mut self, valid: &[&str]) -> Answer<()> {
         let valid: BTreeSet<AttachmentKey> = valid.iter().map(|pod| key(pod)).collect();
         let list = NETWORK.parse().expect("a list's name");
         self.request(|reply| Event::Pod(PodRequest::Gc { list, valid, reply }))
     }
 
-    /// Compares a pod's interface with the result of its ADD.
+    /// Sends a CNI CHECK, which compares a pod's interface with the result of its ADD.
     pub fn check(&mut self, pod: &str, added: &Added) -> Answer<()> {
         let listed = ListedInterface {
             mac: Some(added.container.mac),
@@ -383,32 +384,32 @@ impl TestAgent {
         self.request(|reply| Event::Pod(PodRequest::Check { check, netns, reply }))
     }
 
-    /// Has the node leave the cluster.
+    /// Asks the agent to remove its node from the cluster.
     pub fn leave(&mut self, leave: Leave) -> Answer<LeaveResult> {
         self.request(|reply| Event::Leave(LeaveRequest { leave, reply }))
     }
 
-    /// Hands the agent an event that it answers.
+    /// Queues an event that carries a reply channel, and returns the pending reply.
     pub fn request<T>(&mut self, event: impl FnOnce(Reply<T>) -> Event) -> Answer<T> {
         let (reply, answer) = Reply::channel();
         self.put(event(reply));
         Answer(answer)
     }
 
-    /// `tartan status`, which takes a tick.
+    /// Runs one tick, and returns the result of `tartan status`.
     pub fn status(&mut self) -> Status {
         let members = self.connection().members();
         self.ask(Needs::STATUS, move |view| view.status(members.as_ref()))
     }
 
-    /// `tartan nodes`, which takes a tick.
+    /// Runs one tick, and returns the result of `tartan nodes`.
     pub fn nodes(&mut self) -> Vec<NodeRow> {
         let connection = self.connection();
         let members = connection.members().map(|members| members.with_degradations(connection, None));
         self.ask(Needs::EXPLAIN, move |view| view.nodes(members.as_ref()))
     }
 
-    /// `tartan plan -f` with these objects, which takes a tick.
+    /// Runs one tick, and returns the result of `tartan plan -f` for the objects in `text`.
     #[track_caller]
     pub fn plan(&mut self, text: &str) -> Plan {
         let objects = parse("test", text).expect("objects");
@@ -421,20 +422,20 @@ impl TestAgent {
         answer: impl FnOnce(&View<'_>) -> T + Send + 'static,
     ) -> T {
         let (sender, answered) = channel();
-        let answer = move |view: &View<'_>| sender.send(answer(view)).expect("somebody waits for it");
+        let answer = move |view: &View<'_>| sender.send(answer(view)).expect("the receiver is waiting");
         assert!(self.running().inbox.put(Event::Query(Query::new(needs, answer))));
         self.tick();
         answered.recv().expect("the agent answers within a tick")
     }
 
-    /// The codes of the reasons why the node is not healthy.
+    /// Returns the codes of the conditions that make the node unhealthy.
     pub fn reasons(&mut self) -> Vec<String> {
         let status = self.status();
         let reasons = status.conditions.into_iter().filter(|it| status.reasons.contains(&it.message));
         reasons.map(|condition| condition.code).collect()
     }
 
-    /// The host's end of a pod's interface. A pod's name is in its alias.
+    /// Returns the host-side link of a pod's interface. It is found by its alias, which contains the pod's name.
     pub fn host_link(&self, pod: &str) -> Option<Link> {
         let alias = format!("tartan pod default/{pod}");
         let rows = self.kernel.rows();
@@ -444,27 +445,27 @@ impl TestAgent {
         })
     }
 
-    /// Kills the agent, deletes its state, and starts another: only the node's kernel knows of its pods then.
+    /// Kills the agent, deletes its state directory, and starts a new agent. Only the kernel then has a record of the pods.
     pub fn lose_state(&mut self) {
         self.kill();
         fs::remove_dir_all(self.state_folder()).expect("the state is there");
         self.run(false);
     }
 
-    /// Moves the journal's file away, as a person may by mistake.
+    /// Renames the journal file, as a user might by mistake.
     pub fn hide_journal(&self) {
         let path = self.state_folder().join("records.db");
         fs::rename(&path, path.with_extension("hidden")).expect("the journal is there");
     }
 
-    /// Puts the journal's file back.
+    /// Restores the journal file that [`TestAgent::hide_journal`] renamed.
     pub fn unhide_journal(&self) {
         let path = self.state_folder().join("records.db");
         fs::rename(path.with_extension("hidden"), &path).expect("the journal is there");
     }
 }
 
-/// The runtime's name for a pod's interface.
+/// Returns the container ID and interface name by which the runtime identifies a pod's interface.
 fn key(pod: &str) -> AttachmentKey {
     AttachmentKey {
         container: pod.parse().expect("a container's id"),

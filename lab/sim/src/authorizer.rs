@@ -1,4 +1,4 @@
-//! What answers pods' proxies, as data: it keeps whose proxies are answered, and answers nobody.
+//! A fake authorization server for pods' proxies. It records which pods it serves, but answers no requests.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -11,7 +11,7 @@ use tartan_decide::{CacheInvalidation, RefusedRequest};
 use tartan_model::AttachmentKey;
 use tartand::authorizer::Authorizer;
 
-/// Takes the sockets of an agent.
+/// A fake [`Authorizer`] that records the agent's calls and discards the sockets.
 #[derive(Debug, Default)]
 pub struct FakeAuthorizer(Mutex<Answered>);
 
@@ -22,12 +22,12 @@ struct Answered {
 }
 
 impl FakeAuthorizer {
-    /// The containers of the pods whose proxies are answered.
+    /// Returns the container IDs of the pods whose proxies are served.
     pub fn pods(&self) -> Vec<String> {
         self.answered().pods.iter().map(|pod| pod.container.to_string()).collect()
     }
 
-    /// What has changed for answers since this was last asked.
+    /// Returns the cache invalidations received since the last call.
     pub fn take_touched(&self) -> CacheInvalidation {
         mem::take(&mut self.answered().touched)
     }
@@ -39,12 +39,12 @@ impl FakeAuthorizer {
 
 impl Authorizer for FakeAuthorizer {
     fn open(&self, pod: &AttachmentKey, _: UnixListener) -> io::Result<()> {
-        assert!(self.answered().pods.insert(pod.clone()), "{pod} is answered already");
+        assert!(self.answered().pods.insert(pod.clone()), "{pod} is already served");
         Ok(())
     }
 
     fn close(&self, pod: &AttachmentKey) {
-        assert!(self.answered().pods.remove(pod), "{pod} is not answered");
+        assert!(self.answered().pods.remove(pod), "{pod} is not served");
     }
 
     fn forget(&self, touched: &CacheInvalidation) {

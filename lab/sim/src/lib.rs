@@ -1,10 +1,11 @@
-//! Agents that run on kernels and a cluster made of data: no root, no threads of their own, no wall clock.
+//! Runs agents against in-memory kernels and an in-memory cluster, without root, background threads or the real clock.
 //!
-//! A [`TestAgent`] is a node with its agent. Its kernel ([`FakeNode`]) takes steps as Linux does and fails on request; the
-//! [`MemoryCluster`] is shared by all agents and keeps the time. [`Simulation`] runs many agents in rounds.
+//! A [`TestAgent`] is a node with its agent. Its kernel ([`FakeNode`]) applies changes as Linux does, and can inject faults.
+//! All agents share a [`MemoryCluster`], which also provides the clock. [`Simulation`] runs many agents in rounds.
 //!
-//! [`MeshSimulation`] runs only the mesh of many nodes, on a network that loses, delays, repeats and divides.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test that cannot go on stops")]
+//! [`MeshSimulation`] runs only the gossip mesh of many nodes, on a network that drops, delays and duplicates messages and can
+//! be partitioned.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests panic on failure")]
 
 mod agent;
 mod authorizer;

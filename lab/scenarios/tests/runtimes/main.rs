@@ -1,12 +1,12 @@
-//! Containers of real runtimes on two machines: they reach each other by address and by name, and what people ask of a network
-//! holds. `cargo xtask soak` has what takes longer.
+//! Tests with containers of real runtimes on two machines. The containers reach each other by address and by name, and the
+//! common network features work. The slower tests are in `cargo xtask soak`.
 //!
-//! `cargo xtask kernels` fills the cache that the machines are made of; without it these tests are skipped.
+//! `cargo xtask kernels` downloads the files that the virtual machines need. Without these files, the tests are skipped.
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 mod host;
@@ -23,7 +23,7 @@ use tartan_scenarios::site::{Engine, Host, Site};
 use tartan_scenarios::{lock, wait_until};
 use tartan_vm::{Cache, Machine, Release};
 
-/// How long a change may take to reach both machines.
+/// Maximum time for a change to reach both machines.
 const PATIENCE: Duration = Duration::from_secs(10);
 const MAC: &str = "02:42:aa:bb:cc:01";
 
@@ -46,7 +46,7 @@ fn podman_on_debian_13() {
 fn compose_reads_the_examples_of_the_documentation() {
     let cache = Cache::of_user().unwrap();
     if !cache.has(Release::Trixie) {
-        println!("SKIPPED: nothing of Debian 13 in ~/.cache/tartan-vm: cargo xtask kernels");
+        println!("SKIPPED: Debian 13 is not in ~/.cache/tartan-vm: run cargo xtask kernels");
         return;
     }
     let _lock = lock();
@@ -91,17 +91,17 @@ fn containers_have_their_network(release: Release, engine: Engine, attachment: &
     a_container_joins_and_leaves(n1, n2, engine);
     names_follow_projects_and_health(n1, n2, engine);
 
-    // The labels are those that `run -l` gave.
+    // The policy selects containers by the labels that were set with `run -l`.
     let policy = only_from("web", &["far"]);
     n1.run(&format!("tartan apply --wait -f - <<'END'\n{policy}END"));
     for address in &web {
         let web = SocketAddr::new(*address, 80);
         n2.assert_reaches(Some("far"), web, "web");
-        wait_until("the policy holds", PATIENCE, || n1.page(Some("near"), web).is_none());
+        wait_until("the policy is enforced", PATIENCE, || n1.page(Some("near"), web).is_none());
     }
-    // It judges the container behind a published port, too.
+    // The policy also applies to connections that reach the container through a published port.
     let published = SocketAddr::new(n1.address(Family::Ipv4), 8080);
-    wait_until("the port is shut to the other machine", PATIENCE, || n2.page(None, published).is_none());
+    wait_until("the port is blocked for the other machine", PATIENCE, || n2.page(None, published).is_none());
     site.wait_until_healthy();
     for (host, names) in [(n1, "web near guest"), (n2, "far fixed")] {
         host.run(&format!("{engine} rm -f {names}"));
@@ -110,7 +110,8 @@ fn containers_have_their_network(release: Release, engine: Engine, attachment: &
     resolvers::containers_use_the_chosen_server(n1, n2);
 }
 
-/// A container that runs in a network of its engine's own, which keeps the default route.
+/// Connects a running container to Tartan's network, and disconnects it again. The container also stays in the engine's default
+/// network, which provides its default route.
 fn a_container_joins_and_leaves(host: &Host, other: &Host, engine: Engine) {
     let server = "echo guest >/index.html; exec httpd -f -h /";
     host.run(&format!("{engine} run -d --stop-timeout 1 --name guest bb sh -c '{server}'"));
@@ -119,10 +120,10 @@ fn a_container_joins_and_leaves(host: &Host, other: &Host, engine: Engine) {
     other.assert_reaches(Some("far"), SocketAddr::new(address, 80), "guest");
     host.run(&format!("{engine} network disconnect tartan guest"));
     let is_gone = || host.endpoints().iter().all(|(name, _)| name != "guest");
-    wait_until("the agent has no interface of it", PATIENCE, is_gone);
+    wait_until("the agent has no endpoint for the container", PATIENCE, is_gone);
 }
 
-/// An IPv4 address of a machine's own block that nobody has.
+/// Returns an unused IPv4 address from the host's own block.
 fn free_address(host: &Host) -> IpAddr {
     let rows = host.ask("ipam");
     let blocks = rows.as_array().into_iter().flatten().filter(|row| row["node"] == host.name);

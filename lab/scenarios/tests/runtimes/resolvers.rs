@@ -1,10 +1,12 @@
-//! Containers keep the name servers that users have chosen for them, and rules by name follow their answers.
+//! Tests that containers keep the DNS servers that the user configured, and that policy rules with domain names use the answers
+//! of these servers.
 
 use tartan_model::Family;
 use tartan_scenarios::lookups::{only_names, serve_names, server_address};
 use tartan_scenarios::site::{Engine, Host};
 
-/// Runs the company's name server on `other`. The resolver of `host` does not know its names.
+/// Runs a private DNS server on `other`, and checks that a container on `host` uses it. The resolver of `host` does not know
+/// the server's names.
 pub(crate) fn containers_use_the_chosen_server(host: &Host, other: &Host) {
     let server = other.address(Family::Ipv4);
     serve_names(&other.netns(), (server, 53).into());
@@ -18,7 +20,7 @@ pub(crate) fn containers_use_the_chosen_server(host: &Host, other: &Host) {
         &if host.engine == Engine::Podman { format!("--dns {server}") } else { String::new() },
     );
     host.assert_finds("office", "office.tartan", &host.addresses("office"));
-    // Docker would also ask the second server by itself if Tartan's failed.
+    // Query Tartan's DNS server explicitly. Otherwise Docker would fall back to the second server and hide a failure.
     host.assert_finds("office", "h7.example.com 169.254.1.53", &[server_address(Family::Ipv4, 7)]);
     rules_allow_by_name(host, other);
 }

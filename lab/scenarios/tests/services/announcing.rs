@@ -25,7 +25,7 @@ fn with_load_balancer(options: &str) -> (Lab, Vec<SocketAddr>) {
     (lab, targets)
 }
 
-/// Returns the nodes whose kernel answers for an address.
+/// Returns the nodes whose kernel answers ARP or NDP requests for `address`.
 fn holders(lab: &Lab, address: IpAddr) -> Vec<&'static str> {
     let has_entry = |node: &&str| {
         let entries =
@@ -43,7 +43,7 @@ fn answers(lab: &Lab, target: SocketAddr) -> bool {
 fn an_address_moves_when_its_nodes_cable_is_pulled() {
     let (lab, targets) = with_load_balancer("--preset canal");
     for target in targets {
-        let [holder] = holders(&lab, target.ip())[..] else { panic!("not one holder") };
+        let [holder] = holders(&lab, target.ip())[..] else { panic!("expected exactly one holder") };
         wait_until("all nodes know the holder", TIMEOUT, || {
             NODES.iter().all(|node| {
                 row(&lab, node, "web")["announced_by"].as_array().unwrap().contains(&holder.into())
@@ -76,7 +76,8 @@ fn killed_agents_lose_no_packet() {
     let loads: Vec<Load> = targets.iter().map(|target| Load::start(&wire, *target)).collect();
     for node in NODES {
         lab.lab(&["fault", "add", "kill", node]).ok();
-        // The client has to ask again, and the other nodes have time to claim the address.
+        // Flush the client's neighbor cache so that it must resolve the address again. Then give the other nodes time to claim
+        // the address.
         run_command(Command::new("ip").args([
             "-n",
             &lab.netns_name("wire"),
@@ -97,7 +98,7 @@ fn killed_agents_lose_no_packet() {
     }
 }
 
-/// `TARTAN_CUT_SEEDS` sets the number of sequences.
+/// Runs random sequences of network faults. The environment variable `TARTAN_CUT_SEEDS` sets the number of sequences.
 #[test]
 fn one_node_answers_after_cuts_have_healed() {
     let seeds: u64 = std::env::var("TARTAN_CUT_SEEDS").map_or(2, |it| it.parse().unwrap());
@@ -146,7 +147,7 @@ fn status_warns_if_nobody_or_two_hosts_answer() {
         let samples = tartan_scenarios::metrics::samples(&socket);
         samples["tartan_services"] == 1.0 && samples["tartan_announced_addresses"] >= 1.0
     });
-    // Two hosts that are not nodes have the address.
+    // Give the LoadBalancer address to two hosts that are not nodes.
     let script = |verb: &str| {
         let add = format!(
             "for n in 1 2; do ip link add host$n type veth peer name plug$n; ip link set plug$n master wire up; \
@@ -172,10 +173,10 @@ fn status_warns_if_nobody_or_two_hosts_answer() {
     relabel(&lab, "web2", "web");
     targets.iter().for_each(|target| wait_for_pods(&lab, "wire", *target, &["web2"]));
     lab.verb("n1", &["delete", "service", "web"]).ok();
-    wait_until("nobody answers", TIMEOUT, || targets.iter().all(|it| holders(&lab, it.ip()).is_empty()));
+    wait_until("no node announces the addresses", TIMEOUT, || targets.iter().all(|it| holders(&lab, it.ip()).is_empty()));
 }
 
-/// The nodes' gateway, which sends each prefix to all nodes that announce it.
+/// BIRD configuration of the nodes' gateway. The gateway routes each prefix to all nodes that announce it (ECMP).
 const ROUTER: &str = "router id 192.0.2.1; protocol device {}
     protocol kernel { ipv4 { export all; }; merge paths; }
     protocol kernel { ipv6 { export all; }; merge paths; }

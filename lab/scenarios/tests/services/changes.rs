@@ -1,4 +1,4 @@
-//! Services while endpoints, agents and nodes come and go.
+//! Tests of Services while endpoints, agents and nodes are added, removed or restarted.
 
 use std::collections::BTreeSet;
 use std::net::{TcpListener, UdpSocket};
@@ -49,7 +49,7 @@ fn udp_flows_follow_their_endpoints() {
     relabel(&lab, "web1", "web");
     all_reach(Some("web1"));
 
-    // The next agent finds the entries of an endpoint that was removed without it.
+    // The restarted agent must remove the conntrack entries of an endpoint that was deleted while the agent was down.
     lab.lab(&["fault", "add", "kill", "n3"]).ok();
     lab.lab(&["pod", "add", "web3", "--node", "n2", "-l", "app=web"]).ok();
     lab.lab(&["pod", "delete", "web1"]).ok();
@@ -72,7 +72,7 @@ fn an_endpoint_change_leaves_other_flows_cached() {
         relabel(&lab, "other", if round % 2 == 0 { "spare" } else { "web" });
         assert_eq!(call_on(&socket, TIMEOUT).pod(), Some("web1"));
     }
-    // If each change invalidated the flow, no packet would hit.
+    // If each endpoint change invalidated the flow, no packet would hit the fast path cache.
     assert!(hits() - before > ROUNDS / 2, "{} of {} packets were cached", hits() - before, 2 * ROUNDS);
     wait_for_pods(&lab, CLIENT, web.cluster[0], &["other", "web1", "web2"]);
 }
@@ -117,7 +117,7 @@ fn endpoints_of_a_dead_node_are_skipped_unless_they_are_the_last() {
     set_cable(&lab, "n2", true);
     wait_for_pods(&lab, CLIENT, target, &["web1", "web2"]);
 
-    // Only the probes fail now.
+    // Drop packets from pod addresses to `n2` itself. The probes now fail, but the pod on `n2` is still reachable.
     let rules = "table inet probes { chain c { type filter hook input priority -400; ip saddr 10.244.0.0/16 drop; \
                  ip6 saddr fd00:10:244::/56 drop; }; }";
     lab.on_node("n2", &["nft", rules]);
@@ -143,7 +143,7 @@ fn a_host_keeps_its_ports_and_has_no_table_without_services() {
     listener.set_nonblocking(true).unwrap();
     wait_until("the host's program gets the connection", TIMEOUT, || listener.accept().is_ok());
     drop((client, listener));
-    // The program can start again, also after the agent has.
+    // The host's program can bind the port again, even after the agent has restarted.
     lab.lab(&["fault", "add", "kill", "n3"]).ok();
     lab.lab(&["fault", "clear"]).ok();
     wait_for_condition(&lab, "n3", "ServiceNotServed");
@@ -156,7 +156,7 @@ fn a_host_keeps_its_ports_and_has_no_table_without_services() {
     wait_for_pods(&lab, "wire", node_ports("n3")[0], &["web1", "web2"]);
     assert!(inside(&lab.netns("n3"), || TcpListener::bind(("0.0.0.0", NODE_PORT))).is_err());
 
-    // The kernel lets nobody else delete the table while its agent runs.
+    // Kill the agent first: while it runs, the kernel does not let other processes delete its table.
     lab.lab(&["fault", "add", "kill", "n3"]).ok();
     lab.on_node("n3", &["nft", "delete table inet tartan.services"]);
     lab.lab(&["fault", "clear"]).ok();

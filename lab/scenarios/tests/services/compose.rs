@@ -1,4 +1,4 @@
-//! Services that the labels of real containers declare.
+//! Tests of Services that are declared by labels on real containers.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -12,7 +12,7 @@ use tartan_vm::Release;
 
 use crate::testbed::TIMEOUT;
 
-/// The server needs a second to start, and answers for a second after its stop signal.
+/// Shell script for an HTTP server that takes one second to start, and keeps answering for one second after SIGTERM.
 const SERVER: &str =
     "trap \"sleep 1; exit\" TERM; sleep 1; hostname >/index.html; httpd -h /; while sleep 0.1; do true; done";
 

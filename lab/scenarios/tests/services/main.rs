@@ -4,7 +4,7 @@
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 mod announcing;

@@ -110,7 +110,7 @@ fn load_balancer_addresses_stay_with_their_services() {
     apply(&lab, &pool("172.30.255.254/32").to_string());
     assert_eq!(addresses(), before);
     assert!(wait_for_condition(&lab, "n2", "ServiceNotServed").contains("in no IPPool"));
-    // That is the address of the nodes' gateway.
+    // Applying `s2` again gives it the pool's only address, which the nodes' gateway already uses.
     apply(&lab, &service("s2"));
     assert!(wait_for_condition(&lab, "n2", "LoadBalancerNotAnswered").contains("the host 02:"));
 }

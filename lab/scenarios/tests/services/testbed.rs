@@ -13,7 +13,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) const NODES: [&str; 3] = ["n1", "n2", "n3"];
 pub(crate) const PORT: u16 = 80;
 pub(crate) const NODE_PORT: u16 = 30_080;
-/// The ranges of LoadBalancer addresses in the subnets of the nodes.
+/// LoadBalancer address ranges that lie inside the nodes' subnets.
 pub(crate) const ON_LINK: [&str; 2] = ["172.30.200.0/24", "fd00:30::200:0/120"];
 
 pub(crate) fn up(options: &str) -> Lab {
@@ -58,7 +58,7 @@ pub(crate) struct Service {
     pub(crate) external: Vec<SocketAddr>,
 }
 
-/// Applies the Service `web`.
+/// Creates or updates the Service `web`, and returns its addresses.
 pub(crate) fn add_web(lab: &Lab, more: &Value) -> Service {
     apply(lab, &object("web", more));
     let row = row(lab, "n1", "web");
@@ -69,20 +69,20 @@ pub(crate) fn add_web(lab: &Lab, more: &Value) -> Service {
     Service { cluster: list("addresses"), external: list("external_addresses") }
 }
 
-/// Returns a Service as `tartan services` on a node lists it.
+/// Returns the row of Service `name` in the output of `tartan services` on `node`.
 pub(crate) fn row(lab: &Lab, node: &str, name: &str) -> Value {
     let rows = lab.ask(node, &["services"]);
     rows.as_array().unwrap().iter().find(|row| row["name"] == name).cloned().unwrap_or_default()
 }
 
-/// Returns the node port on each address of `n1`, `n2` or `n3`.
+/// Returns the IPv4 and IPv6 socket addresses of the node port on `node` (`n1`, `n2` or `n3`).
 pub(crate) fn node_ports(node: &str) -> [SocketAddr; 2] {
     let number = &node[1..];
     [format!("172.30.0.{number}"), format!("fd00:30::{number}")]
         .map(|it| SocketAddr::new(it.parse().unwrap(), NODE_PORT))
 }
 
-/// Waits until exactly these pods answer a client's connections.
+/// Waits until connections from the namespace `from` to `target` are answered by exactly the `expected` pods.
 #[track_caller]
 pub(crate) fn wait_for_pods(lab: &Lab, from: &str, target: SocketAddr, expected: &[&str]) {
     let mut found = BTreeSet::new();
@@ -93,7 +93,7 @@ pub(crate) fn wait_for_pods(lab: &Lab, from: &str, target: SocketAddr, expected:
     assert!(is_met, "{from} to {target}: {found:?}, not {expected:?}");
 }
 
-/// Returns the message of a node's condition.
+/// Returns the message of the status condition `code` on `node`, if the node reports that condition.
 pub(crate) fn condition(lab: &Lab, node: &str, code: &str) -> Option<String> {
     let status = lab.verb(node, &["status", "-o", "json"]).json();
     let found = status["conditions"].as_array()?.iter().find(|it| it["code"] == code)?;
@@ -116,7 +116,7 @@ pub(crate) fn relabel(lab: &Lab, pod: &str, app: &str) {
     apply(lab, &json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata}).to_string());
 }
 
-/// Plugs or pulls a node's cable.
+/// Sets a node's port on the lab's switch up or down, which simulates plugging or pulling its cable.
 pub(crate) fn set_cable(lab: &Lab, node: &str, is_plugged: bool) {
     let port = format!("port{}", node[1..].parse::<u8>().unwrap() - 1);
     let words = ["-n", &lab.netns_name("wire"), "link", "set", &port, if is_plugged { "up" } else { "down" }];

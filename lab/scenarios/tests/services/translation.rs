@@ -52,7 +52,8 @@ fn check(options: &str) {
         run_command(Command::new("ip").args(ping)).ok();
     }
 
-    // With the policy `Local`, endpoints see the address of a client outside, and a node without endpoints drops.
+    // With `externalTrafficPolicy: Local`, endpoints see the real address of an external client, and a node without endpoints
+    // drops the traffic.
     assert_eq!(add_web(&lab, &json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local"})), web);
     let outside = ["172.30.255.254", "fd00:30::ffff:ffff:ffff:fffe"].map(|it| it.parse().unwrap());
     for (target, own) in node_ports("n2").into_iter().zip(outside) {
@@ -97,7 +98,7 @@ fn encrypted_routes_without_masquerading() {
     check("--preset canal --store gossip --set encryption=required --set masquerade=false");
 }
 
-/// The node calls from an address of the pod network, which its bridged pods must be able to resolve.
+/// The node connects from an address in the pod network, so its bridged pods must be able to resolve that address with NDP.
 #[test]
 fn a_node_without_ipv6_on_its_uplink_reaches_its_bridged_endpoints() {
     let lab = up("--preset flannel --underlay ipv4");
@@ -136,7 +137,7 @@ fn connections_that_enter_and_leave_by_the_uplink_pass_dockers_firewall() {
     let web = add_web(&lab, &json!({"type": "NodePort"}));
     node_ports("n3").into_iter().for_each(|target| wait_for_pods(&lab, "wire", target, BOTH));
 
-    // Other addresses in the range of Services stay reachable.
+    // Addresses in the Service range that no Service uses stay reachable.
     let neighbor =
         SocketAddr::new(tartan_model::Cidr::containing(web.cluster[0].ip(), 16).unwrap().first(), 80);
     let add = ["-n", &lab.netns_name("wire"), "address", "add", &neighbor.ip().to_string(), "dev", "lo"];

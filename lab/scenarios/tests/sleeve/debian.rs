@@ -1,6 +1,6 @@
-//! Encryption by the kernels that Debian ships, and by the sleeve where IPsec does not pass.
+//! Tests of encryption on Debian's kernels: with IPsec, and with the sleeve when IPsec is blocked.
 //!
-//! `cargo xtask kernels` fills the cache that the virtual machines are made of; without it this test is skipped.
+//! `cargo xtask kernels` downloads the files that the virtual machines need. Without these files, the tests are skipped.
 
 use std::time::{Duration, Instant};
 
@@ -13,14 +13,14 @@ use crate::{
     BEAT, PATIENCE, lab, peer, set_password_file, wait_for_encryption, wait_for_failover, wait_for_path,
 };
 
-/// What a virtual machine may take of the time that both have.
+/// Maximum time for the virtual machines of one test.
 const LIMIT: Duration = Duration::from_secs(1200);
 const NODES: [&str; 2] = ["n1", "n2"];
 const KILLS: usize = 5;
-/// Another program's rules, which drop IP protocol 50.
+/// nftables rules, as another program might install them, that drop ESP (IP protocol 50).
 const NO_ESP: &str = "add table inet other; add chain inet other in { type filter hook prerouting priority -300; }; \
     add rule inet other in meta l4proto esp drop";
-/// How long until a path is used again that has failed several times: it first has to carry packets for up to 64 s.
+/// Maximum time until a path that has failed several times is used again. Such a path must first carry probes for up to 64 s.
 const RETURN: Duration = Duration::from_secs(120);
 
 #[test]
@@ -60,7 +60,7 @@ fn inside_a_virtual_machine() {
         lab.start_healthy(node);
     }
     step("agents were killed");
-    // In one direction, then in both.
+    // Block ESP in one direction first, and then in both.
     for node in NODES {
         lab.on_node(node, &["nft", NO_ESP]);
         wait_for_failover(&lab, NODES, "sleeve");
@@ -76,7 +76,7 @@ fn inside_a_virtual_machine() {
     for node in NODES {
         lab.on_node(node, &["nft", "delete table inet other"]);
     }
-    // On the wire, encrypted probes look like the pods' packets, so the kernels' routes show the path.
+    // In a capture, encrypted probes look like the pods' packets. So check the kernels' routes to see which path is in use.
     wait_until("both kernels route by VXLAN again", RETURN, || {
         let mut ends = NODES.into_iter().zip(&remote_pods);
         ends.all(|(node, pod)| lab.on_node(node, &["ip", "route", "get", pod]).contains("dev tartan.1 "))
@@ -87,7 +87,7 @@ fn inside_a_virtual_machine() {
     step("IPsec carries packets again");
     let streams = Probes::between_all(&lab, &["p1", "p2"], BEAT);
     encrypt(&lab, "off");
-    wait_until("packets are plain", PATIENCE, || peers().iter().all(|peer| peer["sealed"] == false));
+    wait_until("packets are unencrypted", PATIENCE, || peers().iter().all(|peer| peer["sealed"] == false));
     end_without_loss(streams);
     lab.assert_full(2, &[]);
     step("encryption is off");
@@ -116,7 +116,8 @@ fn passwords_change_while_no_agent_runs() {
     wait_until("IPsec has keys", PATIENCE, has_keys);
     assert!(lab.full_within(PATIENCE).is_some());
 
-    // With the same password the keys outlive both agents. The peer stays silent, as one that was shut out would.
+    // If the password is unchanged, the IPsec keys survive after both agents stop. The peer's agent stays down, like a node
+    // that was locked out.
     NODES.iter().for_each(|node| lab.end_agent(node, Signal::SIGTERM));
     lab.start_agent("n1");
     std::thread::sleep(Duration::from_secs(10));
@@ -133,7 +134,7 @@ fn passwords_change_while_no_agent_runs() {
     lab.assert_cut(&[("p1", "p2")], &[]);
     assert_eq!(wire.end().secrets, 0);
 
-    // Another program has its own policy for VXLAN between the two.
+    // Simulate another program that has its own IPsec policy for VXLAN between the two nodes.
     lab.end_agent("n1", Signal::SIGTERM);
     let ends = "src 172.30.0.1 dst 172.30.0.2";
     let policy = format!(

@@ -1,4 +1,4 @@
-//! What pods tell each other cannot be read between nodes, whatever happens to keys and agents.
+//! Tests that pod traffic between nodes stays encrypted while keys change and agents are killed.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -23,21 +23,21 @@ use crate::{
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 const PODS: [&str; 3] = ["p1", "p2", "p3"];
-/// How often an agent is killed, and the variable by which `cargo xtask soak` has it killed more often.
+/// Number of times that an agent is killed. `cargo xtask soak` raises it with the environment variable `MORE_KILLS`.
 const KILLS: usize = 6;
 const MORE_KILLS: &str = "TARTAN_ENCRYPTED_KILLS";
-/// How long the sleeve is shut. Agents notice after a second.
+/// How long the test blocks the sleeve. Agents notice the fault after one second.
 const SHUT: Duration = Duration::from_secs(2);
-/// How long people wait until they try again what nodes were not ready for.
+/// Delay before the test retries `tartan mesh rotate` if the nodes were not ready.
 const AGAIN: Duration = Duration::from_secs(1);
-/// The port of the sleeve.
+/// The sleeve's UDP port.
 pub(crate) const PORT: u16 = 8473;
 
 pub(crate) fn encrypt(lab: &Lab, encryption: &str) {
     set(lab, "encryption", encryption.into());
 }
 
-/// Has all nodes refuse what is not encrypted, and pods tell each other a secret from then on.
+/// Requires encryption on all nodes. Then starts a capture in which the pods send each other a known secret.
 pub(crate) fn listen_to_encrypted(lab: &Lab) -> Wire {
     NODES.iter().for_each(|node| set_password_file(lab, node, "first\n"));
     lab.wait_until_healthy(&NODES);
@@ -51,7 +51,7 @@ fn nothing_is_readable_while_keys_change_and_agents_die() {
     let lab = lab(&["--nodes", "3", "--pods", "1", "--set", "paths=[vxlan, sleeve]"]);
     let wire = Wire::listen(&lab, 3);
     lab.assert_full(3, &[]);
-    assert!(wire.end().secrets > 0, "who listens can read what is plain");
+    assert!(wire.end().secrets > 0, "the capture must see unencrypted traffic");
 
     NODES.iter().for_each(|node| set_password_file(&lab, node, "first\n"));
     lab.wait_until_healthy(&NODES);
@@ -79,20 +79,21 @@ fn nothing_is_readable_while_keys_change_and_agents_die() {
     assert!(heard.frames > 1000 && heard.secrets == 0, "{heard:?}");
 
     let streams = Probes::between_all(&lab, &PODS, BEAT);
-    // Nodes that still require encryption refuse plain packets, so the others go on to encrypt for them.
+    // Nodes that still require encryption refuse unencrypted packets, so the other nodes keep encrypting traffic to them.
     encrypt(&lab, "off");
-    wait_until("packets are plain again", PATIENCE, || peer(&lab, "n1", "n2")["sealed"] == false);
+    wait_until("packets are unencrypted again", PATIENCE, || peer(&lab, "n1", "n2")["sealed"] == false);
     end_without_loss(streams);
 }
 
-/// Ends streams a while after a change, as what comes after it counts, too.
+/// Stops the probe streams and asserts that no packet was lost. Waits briefly first, to catch losses just after a change.
 #[track_caller]
 pub(crate) fn end_without_loss(streams: Probes) {
     thread::sleep(BEAT * 50);
     streams.assert_none_lost(10);
 }
 
-/// Has a link lose plain VXLAN one way and both ways, then large packets amid a transfer, and then all of the sleeve's in one direction.
+/// Injects packet loss between `n1` and `n2` in steps: unencrypted VXLAN in one and in both directions, then large packets
+/// during a transfer, then all sleeve packets in one direction.
 fn lose_packets(lab: &Lab) {
     let of_vxlan = ["one-way-udp 8472 n2 n1", "block-udp 8472 n1 n2"];
     let (of_size, of_sleeve) = ("mtu n1 n2 1300", format!("one-way-udp {PORT} n2 n1"));
@@ -104,13 +105,13 @@ fn lose_packets(lab: &Lab) {
     thread::sleep(QUIET);
     fault(lab, of_size);
     transfer.wait_until_flowing();
-    wait_until("the sleeve has found what passes", PATIENCE, || {
+    wait_until("the sleeve has found the path MTU", PATIENCE, || {
         peer(lab, "n1", "n2")["mtu"].as_u64().is_some_and(|mtu| mtu < 1300)
     });
     figures::promised("MTU shrinks without ICMP: an encrypted transfer stands", transfer.finish(), GOES_ON);
     assert!(lab.full_within(PATIENCE).is_some());
     fault(lab, &of_sleeve);
-    // Where kernels have no IPsec no path is left then, and packets must not leave in clear.
+    // On kernels without IPsec, no path is left now. Packets must still not be sent unencrypted.
     lab.full_within(SHUT);
     for loss in of_vxlan.into_iter().chain([of_size, of_sleeve.as_str()]) {
         remove_fault(lab, loss);
@@ -121,7 +122,7 @@ fn lose_packets(lab: &Lab) {
     assert!(lab.full_within(PATIENCE).is_some());
 }
 
-/// Changes the password as people do, while everything goes on.
+/// Rotates the mesh password with the same commands as a user, while the agents keep running.
 pub(crate) fn change_password(lab: &Lab, nodes: &[&str]) {
     let file = |node: &str| lab.file(node, "password");
     let first = file(nodes[0]);
@@ -131,7 +132,7 @@ pub(crate) fn change_password(lab: &Lab, nodes: &[&str]) {
     }
     for step in ["uses the next password", "has forgotten the previous one"] {
         for node in nodes {
-            // Agents read the file every second, and answer an address only so many handshakes at a time.
+            // Retry, because agents read the file only once a second and rate-limit handshakes for each address.
             wait_until(&format!("{node} {step}"), PATIENCE, || {
                 let is_done = lab.verb(node, &["mesh", "rotate"]).code == 0;
                 if !is_done {
@@ -166,12 +167,12 @@ fn strangers_get_nothing() {
     }
     lab.configure("n1", &format!("metrics_listen = \"unix:{}\"", lab.file("n1", "metrics.sock").display()));
     encrypt(&lab, "required");
-    wait_until("two nodes agree", PATIENCE, || peer(&lab, "n1", "n2")["sealed"] == true);
+    wait_until("n1 and n2 encrypt their traffic", PATIENCE, || peer(&lab, "n1", "n2")["sealed"] == true);
     let why = || peer(&lab, "n1", "n3")["blocked"].to_string();
-    wait_until("the third one has another password", PATIENCE, || why().contains("wrong password"));
+    wait_until("n1 reports the wrong password of n3", PATIENCE, || why().contains("wrong password"));
     lab.assert_cut(&[("p1", "p3"), ("p2", "p3")], &[]);
     let warnings = || lab.status("n1")["warnings"].to_string();
-    wait_until("its status names the cause", PATIENCE, || warnings().contains("n3: wrong password"));
+    wait_until("the status of n1 names the cause", PATIENCE, || warnings().contains("n3: wrong password"));
 
     let before = figures::resident_kib(lab.agent("n1"));
     let dropped =
@@ -183,21 +184,21 @@ fn strangers_get_nothing() {
     for reason in ["replayed", "malformed", "stranger"] {
         wait_until(&format!("frames are counted as {reason}"), PATIENCE, || dropped(reason) > 0.0);
     }
-    assert!(receiver.recv(&mut [0; 8]).is_err(), "no packet of a stranger reaches a pod");
+    assert!(receiver.recv(&mut [0; 8]).is_err(), "a forged packet must not reach a pod");
     let handshakes =
         |outcome: &str| metric(&lab, &format!("sleeve_handshakes_total{{outcome=\"{outcome}\"}}"));
     for outcome in ["malformed", "wrong-password"] {
         wait_until(&format!("handshakes are counted as {outcome}"), PATIENCE, || handshakes(outcome) > 0.0);
     }
     let all = f64::from(STRANGERS);
-    wait_until("all strangers are counted", PATIENCE, || handshakes("cookie") >= all);
-    wait_until("most are dropped", PATIENCE, || handshakes("dropped") > all / 2.0);
+    wait_until("all unauthenticated clients are counted", PATIENCE, || handshakes("cookie") >= all);
+    wait_until("most handshakes are dropped", PATIENCE, || handshakes("dropped") > all / 2.0);
     let grown = figures::resident_kib(lab.agent("n1")).saturating_sub(before);
     assert!(grown < 8 << 10, "{grown} KiB more");
     lab.assert_cut(&[("p1", "p3"), ("p2", "p3")], &[]);
 }
 
-/// Sends frames from one node to another a second time.
+/// Captures sleeve frames from `n2` to `n1` and sends them again.
 fn replay(lab: &Lab) {
     let address = |node: &str| match Place::node(lab, node).address {
         IpAddr::V4(address) => address.octets(),
@@ -208,23 +209,25 @@ fn replay(lab: &Lab) {
     let wire = PacketSocket::open_in(netns.as_fd(), &"eth0".parse().unwrap()).unwrap();
     lab.assert_cut(&[("p1", "p3"), ("p2", "p3")], &[]);
     let (mut sent, end) = (0, Instant::now() + PATIENCE);
-    // Agents go on to send, so it is never silent.
+    // The agents keep sending, so there are always frames to capture.
     while sent < 20 && Instant::now() < end {
         let Some(mut frame) = wire.receive(PATIENCE).unwrap() else { break };
-        // IPv4 without options, and UDP to the sleeve's port.
+        // Match IPv4 without options that carries UDP to the sleeve's port.
         let is_of_sleeve = frame.get(23) == Some(&17) && frame.get(36..38) == Some(&PORT.to_be_bytes());
         if is_of_sleeve && frame.get(26..34) == Some(&ends) {
-            // The kernel has not computed the checksum yet. 0 means that there is none.
+            // The kernel has not computed the UDP checksum of a captured frame yet. Set it to 0, which means "no checksum".
             frame[40..42].fill(0);
-            // Nor has it cut some of them, and it does not take those back.
+            // The kernel has not segmented some large frames yet, and refuses to send those. Count only the frames that were
+            // sent.
             sent += usize::from(wire.send(&frame).is_ok());
         }
     }
-    assert!(sent > 0, "there were frames");
+    assert!(sent > 0, "no frame was replayed");
 }
 
-/// Sends what is neither a frame nor a handshake, as far as anybody can tell. It comes from a host that is no node: a node's kernel
-/// refuses to send the shortest ones, as it does with all that may be plain packets of a tunnel.
+/// Sends datagrams to the sleeve of `n1` that are neither valid frames nor valid handshakes. They come from a host outside the
+/// cluster, because a node's kernel refuses to send the shortest ones: it drops anything that could be an unencrypted tunnel
+/// packet.
 fn send_garbage(lab: &Lab) {
     let to = (Place::node(lab, "n1").address, PORT);
     let socket = inside(&lab.netns("outside"), || UdpSocket::bind("0.0.0.0:0")).unwrap();
@@ -235,11 +238,11 @@ fn send_garbage(lab: &Lab) {
     }
 }
 
-/// Sends a frame as n2 would send it, with a packet of its pod for one of n1, from a host that is no node. Returns where the packet
-/// would arrive.
+/// Sends a forged sleeve frame from a host outside the cluster. The frame claims to come from n2, and carries a packet from
+/// n2's pod to n1's pod. Returns the socket on which the packet would arrive.
 fn forge(lab: &Lab) -> UdpSocket {
     let nodes = lab.ask("n1", &["nodes"]);
-    // Frames have the first four bytes of ids.
+    // A frame identifies a node by the first four bytes of its node ID.
     let number = |node: &str| {
         let row = nodes.as_array().unwrap().iter().find(|row| row["name"] == node).unwrap();
         u32::from_str_radix(&row["id"].as_str().unwrap()[..8], 16).unwrap().to_be_bytes()
@@ -255,14 +258,14 @@ fn forge(lab: &Lab) -> UdpSocket {
     let mut packet = Vec::new();
     let builder = PacketBuilder::ipv4(octets(&from), octets(&to), 64).udp(1, port);
     builder.write(&mut packet, b"forged").unwrap();
-    // A plain IP packet, which may make one hop, in network 0. The last eight bytes are the counter.
+    // The frame header means: unencrypted IP packet, hop limit 1, network 0. Its last eight bytes are the counter.
     let frame = [&[0x90, 1, 0, 0, 0, 0][..], &number("n2"), &number("n1"), &[1; 8], &packet].concat();
     let socket = inside(&lab.netns("outside"), || UdpSocket::bind("0.0.0.0:0")).unwrap();
     socket.send_to(&frame, (Place::node(lab, "n1").address, PORT)).unwrap();
     receiver
 }
 
-/// A metric of n1; 0 if there is none.
+/// Returns the value of a metric of n1, or 0 if the metric is missing.
 fn metric(lab: &Lab, name: &str) -> f64 {
     let mut stream = UnixStream::connect(lab.file("n1", "metrics.sock")).unwrap();
     stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").unwrap();

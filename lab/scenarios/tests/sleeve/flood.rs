@@ -1,4 +1,4 @@
-//! Strangers who begin handshakes with an agent, and never finish them. All of them live in the lab.
+//! Simulates unauthenticated clients that start handshakes with an agent and never finish them. All clients run inside the lab.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};
@@ -15,19 +15,20 @@ use tartan_store::{Sqlite, cluster_id};
 
 use crate::encryption::PORT;
 
-/// How many there are, each with an address of its own.
+/// Number of unauthenticated clients. Each has its own address.
 pub(crate) const STRANGERS: u32 = 10_000;
-/// How many begin together, and how long the next ones wait at least: an agent reads 1,000 datagrams in 100 ms, and each sends two.
+/// Number of clients in one batch. Batches start at least `PACE` apart, because an agent reads 1,000 datagrams per 100 ms and
+/// each client sends two.
 const TOGETHER: usize = 100;
 const PACE: Duration = Duration::from_millis(25);
-/// How long a stranger waits for an answer, and how often it asks.
+/// How long a client waits for an answer. It tries up to `TRIES` times.
 const PATIENCE: Duration = Duration::from_millis(200);
 const TRIES: usize = 50;
-/// Where datagrams have the id of their handshake, and how long cookies are.
+/// Position of the handshake ID in a datagram. `COOKIE` is the length of a cookie in bytes.
 const ID: Range<usize> = 3..11;
 const COOKIE: usize = 32;
 
-/// Has all strangers begin a handshake with n1.
+/// Starts a handshake with n1 from each unauthenticated client.
 pub(crate) fn begin_handshakes(lab: &Lab) {
     lab.add_outside_addresses();
     let to = SocketAddr::new(Place::node(lab, "n1").address, PORT);
@@ -54,7 +55,7 @@ pub(crate) fn begin_handshakes(lab: &Lab) {
     }
 }
 
-/// Waits for the cookie that a call is answered by.
+/// Returns the cookie with which the agent answers the first handshake message. Resends the message after a timeout.
 fn cookie(socket: &UdpSocket, call: &[u8]) -> [u8; COOKIE] {
     let mut answer = [0; 256];
     for _ in 0..TRIES {
@@ -63,14 +64,15 @@ fn cookie(socket: &UdpSocket, call: &[u8]) -> [u8; COOKIE] {
         }
         socket.send(call).unwrap();
     }
-    panic!("nobody answers a call");
+    panic!("the agent does not answer the handshake");
 }
 
-/// The first message of a handshake by somebody who knows the cluster and not its password, and the place of its cookie.
+/// Builds the first handshake message of a client that knows the cluster ID but not the password. Returns the message and the
+/// byte range of its cookie.
 fn call(lab: &Lab, to: SocketAddr) -> (Vec<u8>, Range<usize>) {
     let store = Sqlite::open(&lab.file("store", "tartan.db")).unwrap();
     let cluster: ClusterId = cluster_id(&store, "unknown").unwrap().parse().unwrap();
-    // Behind the id, two bytes and the cluster's name.
+    // The cookie comes after the handshake ID, two more bytes and the cluster's name.
     let place = ID.end + 2 + cluster.as_str().len();
     let password = PasswordFile::parse(b"a guess").unwrap();
     let config = Config {
@@ -91,5 +93,5 @@ fn call(lab: &Lab, to: SocketAddr) -> (Vec<u8>, Range<usize>) {
         Output::Send(_, datagram) => Some(datagram),
         Output::Protect(_) | Output::Pin(..) => None,
     });
-    (datagram.expect("a call"), place..place + COOKIE)
+    (datagram.expect("a handshake message"), place..place + COOKIE)
 }

@@ -1,4 +1,4 @@
-//! Paths that heal, the sleeve and encryption, on real kernels and agents.
+//! Tests of path failover, the sleeve (Tartan's userspace tunnel) and encryption, with real kernels and agents.
 //!
 //! A query makes an agent's next probes full-sized, which can hide a slow failover. So tests query no agent between a fault and the
 //! moment at which packets show the new path. `lab status`, `lab fault clear` and looking up an address query all agents.
@@ -7,7 +7,7 @@
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 mod debian;
@@ -24,13 +24,14 @@ use std::time::Duration;
 use serde_json::Value;
 use tartan_scenarios::{Lab, Probe, wait_until};
 
-/// How long a change may take that nothing is measured of.
+/// Maximum time to wait for a change whose duration the test does not measure.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How long a transfer may stand when the MTU shrinks.
+/// Maximum time that a transfer may stall when the MTU shrinks.
 const GOES_ON: Duration = Duration::from_secs(4);
-/// The time without queries before a fault of large packets, so that the probes of earlier queries cannot find the fault.
+/// Time without queries to the agents before a test starts to drop large packets. A query triggers full-sized probes, which
+/// would find the fault early.
 const QUIET: Duration = Duration::from_secs(3);
-/// How often a probe sends.
+/// Interval between the packets of a probe stream.
 const BEAT: Duration = Duration::from_millis(10);
 
 fn lab(args: &[&str]) -> Lab {
@@ -46,20 +47,20 @@ fn remove_fault(lab: &Lab, fault: &str) {
     lab.lab(&[&["fault", "rm"], fault.split(' ').collect::<Vec<_>>().as_slice()].concat()).ok();
 }
 
-/// What an agent shows of a peer.
+/// Returns the row for the peer `of` in the output of `tartan peers` on `node`.
 fn peer(lab: &Lab, node: &str, of: &str) -> Value {
     let peers = lab.ask(node, &["peers"]);
     peers.as_array().unwrap().iter().find(|row| row["node"] == of).expect("the peer").clone()
 }
 
-/// Changes a key of the network.
+/// Sets a field in the spec of the default network.
 fn set(lab: &Lab, key: &str, value: Value) {
     let mut network = lab.ask("n1", &["get", "clusternetwork", "default"])[0].clone();
     network["spec"][key] = value;
     lab.apply("default", &network["spec"].to_string()).ok();
 }
 
-/// Waits until two nodes both report this path to each other.
+/// Waits until both nodes report that they reach each other over `path`.
 #[track_caller]
 fn wait_for_path(lab: &Lab, [one, other]: [&str; 2], path: &str) {
     wait_until(&format!("{one} and {other} use the path {path}"), PATIENCE, || {
@@ -74,7 +75,7 @@ fn wait_for_failover(lab: &Lab, nodes: [&str; 2], path: &str) {
     wait_for_path(lab, nodes, path);
 }
 
-/// Waits until all of these nodes encrypt what they send to each other.
+/// Waits until each of the nodes encrypts its traffic to all its peers.
 #[track_caller]
 fn wait_for_encryption(lab: &Lab, nodes: &[&str]) {
     wait_until("all packets between nodes are encrypted", PATIENCE, || {
@@ -85,12 +86,12 @@ fn wait_for_encryption(lab: &Lab, nodes: &[&str]) {
     });
 }
 
-/// Datagrams from one pod to another, which answers each.
+/// Starts a stream of UDP datagrams from pod `from` to pod `to`, which answers each datagram.
 fn probe(lab: &Lab, from: &str, to: &str) -> Probe {
     Probe::start(&lab.netns(&format!("default_{from}")), lab.addresses(&format!("default/{to}"))[0], BEAT)
 }
 
-/// Writes the password file of a node, and has its agent use it.
+/// Writes a node's password file, and configures the node's agent to use it.
 fn set_password_file(lab: &Lab, node: &str, text: &str) {
     let file = lab.file(node, "password");
     std::fs::write(&file, text).unwrap();

@@ -33,7 +33,7 @@ fn wait_for_condition(lab: &Lab, node: &str, code: &str, is_present: bool) {
     });
 }
 
-/// Asserts that no output, log or bundle of a node has one of its private keys.
+/// Asserts that a node's private keys do not appear in its command output, log or support bundle.
 pub(crate) fn assert_private_keys_are_hidden(lab: &Lab, node: &str, files: &[&str]) {
     let bundle = lab.file(node, "bundle.tar.gz").display().to_string();
     lab.verb(node, &["bundle", &bundle]).ok();
@@ -48,7 +48,7 @@ pub(crate) fn assert_private_keys_are_hidden(lab: &Lab, node: &str, files: &[&st
         let path = lab.file(node, "state").join(file);
         let (key, base64) =
             (fs::read(&path).unwrap(), lab.on_node(node, &["base64", path.to_str().unwrap()]));
-        // The kernel changes the first and the last byte of an X25519 key.
+        // Search only for the middle bytes, because the kernel changes the first and last byte of an X25519 key (clamping).
         let middle = || key[1..31].iter();
         let hex = middle().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat();
         let list = middle().map(u8::to_string).collect::<Vec<_>>().join(",");
@@ -92,12 +92,12 @@ fn a_new_network_encrypts_without_a_password_and_switches_to_one_without_loss() 
     for mode in ["password", "nodeKeys", "password"] {
         set(&lab, "authentication", mode.into());
     }
-    // Sessions of the other mode end after 5 s.
+    // Sessions of the previous authentication mode end after 5 s.
     sleep(Duration::from_secs(6));
     end_without_loss(streams);
     wait_for_condition(&lab, "n1", "PasswordUnused", false);
 
-    // A lost password does not bring back node keys.
+    // A node that loses its password file must not fall back to node keys.
     lab.end_agent("n2", Signal::SIGTERM);
     fs::remove_file(lab.file("n2", "password")).unwrap();
     lab.start_agent("n2");
@@ -134,7 +134,7 @@ fn a_key_that_two_nodes_publish_gets_no_session() {
     wait_for_condition(&lab, "n1", "NodeKeyShared", true);
     assert!(peer(&lab, "n1", "n2")["blocked"].to_string().contains("publish the same key"));
     lab.assert_cut(&[("p1", "p2")], &[]);
-    // The remedy in the message works.
+    // The fix that the message suggests works: delete the copied key.
     lab.end_agent("n2", Signal::SIGTERM);
     fs::remove_file(copy).unwrap();
     lab.start_agent("n2");
@@ -144,7 +144,7 @@ fn a_key_that_two_nodes_publish_gets_no_session() {
 #[test]
 fn a_removed_node_is_shut_out() {
     let lab = encrypted_lab();
-    // The agent of n2 loses the store, but keeps its sleeve running.
+    // Cut the agent of n2 off from the store. Its sleeve keeps running.
     let rule =
         "table inet other { chain out { type filter hook output priority 0; tcp dport 2379-2400 drop; }; }";
     assert_removal_revokes(&lab, || drop(lab.on_node("n2", &["nft", rule])));

@@ -1,4 +1,4 @@
-//! Each peer by the best path that carries packets.
+//! Tests that each peer is reached over the best working path.
 
 use std::thread;
 use std::time::Duration;
@@ -13,19 +13,20 @@ use crate::{
     wait_for_path,
 };
 
-/// How long packets may be lost when VXLAN is blocked, and when an agent is killed. These tests have the machine alone (`alone`
-/// in Cargo.toml), so this is time that agents take.
+/// Maximum duration of packet loss when VXLAN is blocked. `RESTARTED` is the same limit for a killed agent. No other tests run
+/// at the same time (`alone` in Cargo.toml), so the limits measure only the agents.
 const LEFT: Duration = Duration::from_secs(3);
 const RESTARTED: Duration = Duration::from_millis(500);
-/// While packets are encrypted the next agent first derives a key from the password, and agrees on new ones with each peer. CI leaves
-/// room for slow processors; `cargo xtask soak` asserts [`RESTARTED`] there, too.
+/// Maximum duration of packet loss when an agent restarts with encryption on. The new agent must first derive a key from the
+/// password and negotiate session keys with each peer. This limit allows for slow CI machines; `cargo xtask soak` asserts
+/// [`RESTARTED`] for this case too.
 const RESTARTED_WITH_KEYS: Duration = Duration::from_secs(2);
-/// How long a connection may be silent that opens after the MTU has shrunk.
+/// Maximum time without data on a connection that is opened after the MTU has shrunk.
 const NEW_CONNECTION_LIMIT: Duration = Duration::from_secs(6);
 /// A capture filter for a [`probe`]'s datagrams in VXLAN: the inner frame has IPv4, UDP and the destination port 80. That frame
 /// starts 16 bytes after the start of the outer UDP header (RFC 7348, section 5).
 const STREAM_IN_VXLAN: &str = "udp dst port 8472 and udp[28:2] = 0x0800 and udp[39] = 17 and udp[52:2] = 80";
-/// How pods are attached, the families of their addresses, and that of the nodes'.
+/// Network variants to test: the pod attachment, the pods' address families and the nodes' address family.
 const NETWORKS: [[&str; 3]; 6] = [
     ["bridge", "dual", "ipv4"],
     ["routed", "dual", "ipv6"],
@@ -34,7 +35,8 @@ const NETWORKS: [[&str; 3]; 6] = [
     ["bridge", "ipv6", "ipv4"],
     ["routed", "ipv6", "ipv6"],
 ];
-/// How many of them are tried, and the variable by which `cargo xtask soak` has all tried.
+/// Number of entries of `NETWORKS` that are tested by default. `cargo xtask soak` sets the environment variable `MORE_NETWORKS`
+/// to test all of them.
 const TRIED: usize = 2;
 const MORE_NETWORKS: &str = "TARTAN_SLEEVE_NETWORKS";
 
@@ -53,10 +55,10 @@ fn a_peer_is_reached_by_the_sleeve_while_vxlan_loses_packets() {
     figures::row("VXLAN is blocked: sleeve after", &format!("{:.1} s", gap.as_secs_f64()), "3 s");
     assert!(gap < LEFT, "{gap:?}");
     assert_eq!(peer(&lab, "n1", "n2")["blocked"][0]["code"], "PathNotAnswering");
-    assert_eq!(peer(&lab, "n1", "n3")["path"], "vxlan", "the others stay");
+    assert_eq!(peer(&lab, "n1", "n3")["path"], "vxlan", "other peers keep their path");
     heals_without_a_loss(&lab, "block-udp 8472 n1 n2");
 
-    // Packets are lost one way only: both directions have to move, as answers take the other one.
+    // Drop packets in one direction only. Both directions must fail over, because replies travel in the opposite direction.
     fault(&lab, "one-way-udp 8472 n2 n1");
     wait_for_failover(&lab, ["n1", "n2"], "sleeve");
     lab.assert_full(3, &[]);
@@ -68,7 +70,7 @@ fn a_peer_is_reached_by_the_sleeve_while_vxlan_loses_packets() {
     fault(&lab, "mtu n1 n2 1300");
     transfer.wait_until_flowing();
     wait_for_path(&lab, ["n1", "n2"], "sleeve");
-    wait_until("the sleeve has found what passes", PATIENCE, || {
+    wait_until("the sleeve has found the path MTU", PATIENCE, || {
         peer(&lab, "n1", "n2")["mtu"].as_u64().is_some_and(|mtu| mtu < 1300)
     });
     let gap = transfer.finish();
@@ -163,7 +165,7 @@ fn silence_after_mtu_fault(lab: &Lab, opens: Opens) -> Duration {
 #[test]
 fn a_firewall_that_shuts_the_sleeve_is_named() {
     let lab = lab(&["--nodes", "2", "--pods", "1"]);
-    // Before the sleeve begins: an idle peer that has answered is asked only every 25 s.
+    // Block the port before enabling the sleeve, because an idle peer that has answered once is probed only every 25 s.
     fault(&lab, "block-udp 8473 n1 n2");
     let checks = |text: &str| lab.verb("n1", &["check"]).stdout.contains(text);
     set(&lab, "paths", json!(["vxlan", "sleeve"]));
@@ -204,13 +206,14 @@ fn with_the_sleeve_alone_everything_holds() {
     }
 }
 
-/// What a pod may not send does not leave its node, and what a policy refuses does not reach a pod.
+/// Checks that a packet with a forged source address does not leave its node, and that traffic denied by a policy does not
+/// reach a pod.
 fn guards_and_policy_hold(lab: &Lab) {
     let pod = lab.addresses("default/p2")[0];
     let to = pod.to_string();
     let (forged, length) = if pod.is_ipv4() { ("10.99.0.1", 32) } else { ("fd00:99::1", 128) };
     let range = format!("{forged}/{length}");
-    // Of IPv4 nobody asks whether others have the address: `ip` passes over the last word.
+    // IPv4 has no duplicate address detection, so `ip` ignores `nodad` for it.
     lab.in_pod("p1", &["ip", "addr", "add", &range, "dev", "eth0", "nodad"]);
     let ping = ["exec", "p1", "--", "ping", "-c", "2", "-W", "1", "-I", forged, &to];
     assert_ne!(lab.lab(&ping).code, 0);
@@ -229,7 +232,8 @@ fn guards_and_policy_hold(lab: &Lab) {
     lab.assert_cut(&cut, &[]);
 }
 
-/// The sleeve lives in the agent. The next one carries packets before it does anything else.
+/// Kills and restarts the agent of `n1`, and asserts that packets are lost for less than `most`. The sleeve runs inside the
+/// agent, so a new agent starts forwarding packets before it does anything else.
 fn restarts_within(lab: &Lab, what: &str, most: Duration) {
     let stream = probe(lab, "p1", "p3");
     lab.end_agent("n1", nix::sys::signal::Signal::SIGKILL);

@@ -9,10 +9,11 @@ use tartan_scenarios::{Lab, SECRET, Wire, inside, wait_until};
 use crate::{PATIENCE, fault, lab, set, wait_for_encryption, wait_for_failover, wait_for_path};
 
 const PORT: u16 = 7000;
-/// Packets to this port are masqueraded, as kube-proxy does for NodePorts and for a node's own calls to a Service.
+/// Packets to this port are masqueraded, as kube-proxy does for NodePorts and for a node's own connections to a Service.
 const MASQUERADED_PORT: u16 = 7001;
 
-/// Returns the address from which `p2` sees a call of `n1`, if its answer arrives.
+/// Sends a datagram from node `n1` to pod `p2`, and returns the source address that the pod sees. Returns `None` if the
+/// datagram or its reply is lost.
 fn seen_source(lab: &Lab, to: SocketAddr) -> Option<IpAddr> {
     let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     let client = inside(&lab.netns("n1"), || UdpSocket::bind(any)).unwrap();
@@ -23,7 +24,8 @@ fn seen_source(lab: &Lab, to: SocketAddr) -> Option<IpAddr> {
     server.send_to(SECRET, source).and_then(|_| client.recv(&mut [0; 64])).ok().map(|_| source.ip())
 }
 
-/// Asserts that the pod sees the addresses that Tartan reports, and returns them.
+/// Returns the source addresses that pod `p2` sees for node `n1`, one for each family. Asserts that Tartan reports the same
+/// addresses.
 #[track_caller]
 fn sources(lab: &Lab) -> Vec<IpAddr> {
     let nodes = lab.verb("n2", &["nodes", "-o", "wide"]).ok().stdout;
@@ -46,7 +48,7 @@ fn sources(lab: &Lab) -> Vec<IpAddr> {
     lab.addresses("default/p2").into_iter().map(check).collect()
 }
 
-/// Gives `n1` a second block, whose address then becomes its source.
+/// Gives `n1` a second, lower address block. The node then uses an address from that block as its source address.
 fn add_lower_block(lab: &Lab) {
     let pools = lab.ask("n1", &["get", "clusternetwork", "default"])[0]["spec"]["pools"].take();
     set(lab, "pools", json!([{"cidr": "10.8.0.0/28", "blockSize": 29}, pools[0], pools[1]]));

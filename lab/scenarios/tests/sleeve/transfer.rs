@@ -1,4 +1,4 @@
-//! A TCP transfer in packets as large as may be, and how long it stood still.
+//! A TCP transfer with full-sized packets that measures its longest stall.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -12,12 +12,12 @@ use tartan_scenarios::{Place, inside, wait_until};
 use crate::PATIENCE;
 
 const PORT: u16 = 9001;
-/// How long each end waits for the other before it looks whether to end.
+/// Read and write timeout. After each timeout, the sender and the receiver check whether they must stop.
 const TURN: Duration = Duration::from_millis(50);
-/// What is written at once. The sender pauses then, so that other tests have a processor.
+/// Number of bytes in one write. The sender pauses after each write to leave CPU time for other tests.
 const PART: usize = 64 << 10;
 const PAUSE: Duration = Duration::from_millis(5);
-/// Bytes of new data that must arrive until a transfer counts as flowing.
+/// Bytes of new data that must arrive before a transfer counts as flowing.
 const MIN_PROGRESS: usize = 16 * PART;
 
 /// A running transfer of about 10 MB/s.
@@ -25,7 +25,7 @@ pub(crate) struct Transfer {
     stop: Arc<AtomicBool>,
     /// Bytes that the sender's kernel has accepted.
     sent: Arc<AtomicUsize>,
-    /// Bytes that came through.
+    /// Bytes that the receiver has read.
     received: Arc<AtomicUsize>,
     sender: JoinHandle<()>,
     receiver: JoinHandle<Duration>,
@@ -43,7 +43,7 @@ impl Transfer {
         let (sends, receives, written, count) = (stop.clone(), stop.clone(), sent.clone(), received.clone());
         let sender = thread::spawn(move || {
             while !sends.load(Ordering::Relaxed) {
-                // Without room it is tried again.
+                // If the send buffer is full, the write times out and the loop tries again.
                 written.fetch_add(client.write(&[0; PART]).unwrap_or(0), Ordering::Relaxed);
                 thread::sleep(PAUSE);
             }
@@ -63,14 +63,15 @@ impl Transfer {
         Transfer { stop, sent, received, sender, receiver }
     }
 
-    /// Waits until data arrives that is written from now on. Earlier data may have passed the link before a fault.
+    /// Waits until the receiver gets data that was written after this call. Earlier data may have crossed the link before a
+    /// fault.
     #[track_caller]
     pub(crate) fn wait_until_flowing(&self) {
         let target = self.sent.load(Ordering::Relaxed) + MIN_PROGRESS;
-        wait_until("the transfer goes on", PATIENCE, || self.received.load(Ordering::Relaxed) >= target);
+        wait_until("the transfer makes progress", PATIENCE, || self.received.load(Ordering::Relaxed) >= target);
     }
 
-    /// Ends it once it goes on, and returns the longest time for which nothing came through.
+    /// Waits until data flows, and then stops the transfer. Returns the longest time during which no data arrived.
     #[track_caller]
     pub(crate) fn finish(self) -> Duration {
         self.wait_until_flowing();

@@ -1,6 +1,6 @@
-//! The path `wireguard` on the kernels that Debian ships.
+//! Tests of the `wireguard` path on Debian's kernels.
 //!
-//! `cargo xtask kernels` fills the cache that the virtual machines are made of; without it these tests are skipped.
+//! `cargo xtask kernels` downloads the files that the virtual machines need. Without these files, the tests are skipped.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -28,7 +28,7 @@ const NODES: [&str; 2] = ["n1", "n2"];
 const KILLS: usize = 20;
 const PORT: u16 = 7000;
 
-/// Returns the path of a copy of Debian's `wg`, which the virtual machines see.
+/// Returns the path of a copy of Debian's `wg` program that is accessible inside the virtual machines.
 fn wg_program() -> PathBuf {
     programs().join("wg")
 }
@@ -77,7 +77,8 @@ fn listen(lab: &Lab, pod: &str, address: IpAddr) -> UdpSocket {
     socket
 }
 
-/// Returns the number of families in which a plain packet from the underlay, with the source address of `p2`, reaches `p1`.
+/// Sends unencrypted packets with the source address of `p2` over the underlay. Returns the number of address families in which
+/// such a packet reaches `p1`.
 fn forged_arrivals(lab: &Lab) -> usize {
     let mac = lab.on_node("n1", &["ip", "-brief", "link", "show", "eth0"]);
     let mac = mac.split_whitespace().nth(2).unwrap().parse::<tartan_model::Mac>().unwrap().bytes();
@@ -98,7 +99,7 @@ fn forged_arrivals(lab: &Lab) -> usize {
     lab.addresses("default/p2").into_iter().zip(lab.addresses("default/p1")).filter(arrives).count()
 }
 
-/// Calls a Service with the endpoint `p2` from a pod, a node and the outside, which all go through `n1`.
+/// Checks that a pod, a node and an external client reach a Service whose endpoint is on `n2`. All three go through `n1`.
 fn check_service(lab: &Lab) {
     let ports = json!([{"port": PORT, "protocol": "UDP", "nodePort": 30_700}]);
     let spec = json!({"type": "NodePort", "ipFamilyPolicy": "RequireDualStack", "selector": {"app": "db"}, "ports": ports});
@@ -120,7 +121,7 @@ fn check_service(lab: &Lab) {
         wait_until(&format!("{to} answers {from}"), PATIENCE, || {
             let client = inside(&lab.netns(from), || UdpSocket::bind(any)).unwrap();
             client.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
-            // The outside's own packets are not encrypted.
+            // The external client's packets are not encrypted, so they must not contain the secret.
             let payload = if from == "wire" { b"outside" } else { SECRET };
             let asked = client.send_to(payload, to).and_then(|_| server.recv_from(&mut [0; 64]));
             asked
@@ -194,7 +195,7 @@ fn without_esp() {
 
     let streams = Probes::between_all(&lab, &["p1", "p2"], BEAT * 4);
     for (kill, node) in NODES.iter().cycle().take(KILLS).enumerate() {
-        // Listening takes most of an emulated machine's time.
+        // Capture only during the first kill, because a capture uses most of an emulated machine's CPU time.
         let wire = (kill == 0).then(|| Wire::listen(&lab, 2));
         lab.end_agent(node, Signal::SIGKILL);
         lab.start_agent(node);
@@ -234,7 +235,7 @@ fn with_esp() {
     wait_until("IPsec comes first", PATIENCE, || {
         is_on_ipsec(peer(&lab, "n1", "n2")) && is_on_ipsec(peer(&lab, "n2", "n1"))
     });
-    // The fast path has cached this connection when it moves.
+    // Open the connection before the path changes, so that the fast path has already cached it.
     let transfer = Transfer::start(&Place::pod(&lab, "p1"), &Place::pod(&lab, "p2"));
     transfer.wait_until_flowing();
     set(&lab, "paths", json!(["wireguard"]));

@@ -1,4 +1,5 @@
-//! Programs as people have them without a package: from the static archive, and by `cargo install`. A lab needs nothing else.
+//! Tests of the programs as installed without a package: from the static archive, and with `cargo install`. These programs
+//! alone must be enough to run a lab.
 
 use std::fs;
 use std::path::Path;
@@ -25,13 +26,13 @@ fn archive() {
 #[ignore = "minutes: cargo xtask soak"]
 fn install() {
     let folder = tempfile::tempdir().unwrap();
-    // Cargo takes the commit that is checked out, and no changes to it.
+    // Cargo installs the checked-out commit and ignores uncommitted changes.
     let repository = format!("file://{}", root().canonicalize().unwrap().display());
     let mut install = Command::new(env!("CARGO"));
     install.args(["install", "--git", &repository, "tartan", "tartand", "tartan-cni"]);
     install.arg("--root").arg(folder.path()).current_dir(folder.path());
-    // Dependencies stay compiled for the next run. Our own crates must not: each commit has a checkout of its own, and cargo
-    // would judge them by the unchanged files of the last one.
+    // Keep the compiled dependencies for the next run, but clean the workspace's own crates. Each commit gets its own checkout,
+    // and cargo would consider the crates up to date because the previous checkout's files are unchanged.
     let target = programs().with_file_name("install");
     let mut clean = Command::new(env!("CARGO"));
     clean.args(["clean", "--workspace", "--release"]).current_dir(root());
@@ -47,11 +48,11 @@ fn succeed(command: &mut Command) {
     assert!(status.success(), "{command:?}: {status}");
 }
 
-/// Brings up a lab by the programs below a folder, and takes it down.
+/// Starts a lab with the programs in `folder/programs`, checks its connectivity, and takes it down.
 #[track_caller]
 fn run_a_lab(what: &str, folder: &Path, programs: &str) {
     let (_lock, start) = (lock(), Instant::now());
-    // No relative path leads to the checkout.
+    // Leave the checkout, so that the programs cannot reach it by a relative path.
     std::env::set_current_dir("/").unwrap();
     let before = Traces::now();
     let size = ["--nodes", "3", "--pods", "2", "--family", "dual"];

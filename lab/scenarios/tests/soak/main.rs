@@ -1,10 +1,11 @@
-//! What takes minutes: run by `cargo xtask soak`, which keeps the rows that begin with its mark. `xtask/src/soak/rows.rs` names each test.
+//! Soak tests, which take minutes. `cargo xtask soak` runs them and collects the output lines that start with `SOAK-ROW`. Each
+//! test is listed in `xtask/src/soak/rows.rs`.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 mod habits;
@@ -25,31 +26,33 @@ use tartan_scenarios::births::no_packet_escapes;
 use tartan_scenarios::figures::quantile;
 use tartan_scenarios::{Chance, Container, Lab, Probe, Probes, Story, holds_within, left_of_pods, policies};
 
-/// Sequences of faults.
+/// Number of random fault sequences.
 const STORIES: u64 = 100;
-/// How long everything may take to work after the last healing.
+/// Maximum time until full connectivity returns after the last fault is cleared.
 const HEALED: Duration = Duration::from_secs(5);
-/// Agents killed.
+/// Number of times that an agent is killed.
 const KILLS: usize = 1000;
-/// Pods made and removed, of each kind of attachment.
+/// Number of pods that are created and removed for each attachment type.
 const PODS: usize = 5000;
-/// The most pods that are made at once.
+/// Maximum number of pods that are created concurrently.
 const AT_ONCE: u64 = 50;
-/// How long etcd is away.
+/// How long etcd is down.
 const AWAY: Duration = Duration::from_secs(600);
-/// Makes that another number of seconds, for trying the part; its row tells how long it was.
+/// Environment variable that overrides `AWAY`, in seconds, for a quick trial run. The result row shows the duration that was
+/// used.
 const AWAY_SECONDS: &str = "TARTAN_SOAK_AWAY";
-/// How often the probes around an absence are sent, in each direction and family.
+/// Interval between probe packets during the etcd outage, for each direction and address family.
 const PROBED: Duration = Duration::from_millis(10);
 
-/// Pods started under policies, of each kind of attachment.
+/// Number of pods that are started under policies for each attachment type.
 const BIRTHS: usize = 5000;
-/// How long policies change, how many in a second, and how many in one write.
+/// How long the test keeps changing policies. The next two constants are the changes per second and the changes per store
+/// write.
 const CHANGING: Duration = Duration::from_secs(60);
 const CHANGES_A_SECOND: f64 = 1000.0;
 const CHANGED_AT_ONCE: usize = 10;
 
-/// A row of the table: what, figure, aim, how long it took.
+/// Prints a row of the result table: the description, the measured value, the target, and the time since `start`.
 fn row(what: &str, figure: &str, aim: &str, start: Instant) {
     println!("SOAK-ROW | {what} | {figure} | {aim} | {:.0} s |", start.elapsed().as_secs_f64());
 }
@@ -90,7 +93,7 @@ fn stories() {
         "all < 5 s",
         start,
     );
-    assert!(failed.is_empty(), "these seeds end badly: {failed:?}");
+    assert!(failed.is_empty(), "these seeds failed: {failed:?}");
 }
 
 #[test]
@@ -109,10 +112,10 @@ fn kills() {
         let node = ["n1", "n2"][cycles.len() % 2];
         let (cycle, before) = (Instant::now(), lab.agent(node));
         lab.lab(&["fault", "add", "kill", node]).ok();
-        // Every other one dies once more, while it starts.
+        // In half of the cycles, kill the agent a second time while it starts.
         killed += if cycles.len() % 4 < 2 { 1 } else { 1 + kill_while_starting(&lab, node, &mut chance) };
         lab.lab(&["fault", "clear"]).ok();
-        assert_ne!(lab.agent(node), before, "another process");
+        assert_ne!(lab.agent(node), before, "the agent was not restarted");
         cycles.push(cycle.elapsed());
         if cycles.len() % 100 == 0 {
             println!("{killed} of {KILLS} agents killed");
@@ -122,7 +125,7 @@ fn kills() {
     let outcomes: Vec<_> = probes.into_iter().map(Probe::finish).collect();
     let (sent, lost) =
         outcomes.iter().fold((0, 0), |(sent, lost), one| (sent + one.sent, lost + one.lost.len()));
-    // Streams that had their turn: at 1 kHz, not at what was left of the processor.
+    // Compute the probes' real rate, to check that they ran at about 1 kHz and were not starved of CPU time.
     let rate = sent as f64 / 2.0 / all.as_secs_f64();
     row(
         &format!(
@@ -140,10 +143,10 @@ fn kills() {
     assert_eq!(lost, 0, "{outcomes:?}");
 }
 
-/// Starts a node's agent and kills it within 20 ms; how many died.
+/// Starts a node's agent and kills it within 20 ms. Returns 1 if the agent was killed, and 0 otherwise.
 fn kill_while_starting(lab: &Lab, node: &str, chance: &mut Chance) -> usize {
     let killed = std::thread::scope(|scope| {
-        // Whether it notices in time that the agent is gone again is a matter of chance.
+        // Ignore the result: `fault clear` may or may not notice in time that the agent was killed again.
         scope.spawn(|| lab.lab(&["fault", "clear"]));
         let file = lab.file(node, "tartand.pid");
         let deadline = Instant::now() + Duration::from_secs(5);
@@ -157,7 +160,8 @@ fn kill_while_starting(lab: &Lab, node: &str, chance: &mut Chance) -> usize {
         std::thread::sleep(Duration::from_micros(chance.below(20_000)));
         kill(pid, Signal::SIGKILL).map_or(0, |()| 1)
     });
-    // If it did not, there is no fault to be healed.
+    // If `fault clear` did not notice the kill, the lab has no fault on record. Add one, so that the next `fault clear`
+    // restarts the agent.
     let known = lab.lab(&["fault", "add", "kill", node]);
     assert!([0, 2].contains(&known.code), "{known:?}");
     killed
@@ -174,7 +178,7 @@ fn pods() {
         let most = churn(&lab);
         let end = Instant::now() + Duration::from_secs(5);
         while lab.on_node("n1", &["ip", "-o", "link"]).lines().count() != before {
-            assert!(Instant::now() < end, "links stay");
+            assert!(Instant::now() < end, "pod links were not removed");
         }
         for node in ["n1", "n2"] {
             assert_eq!(
@@ -195,8 +199,8 @@ fn pods() {
     }
 }
 
-/// Makes and removes pods in batches: one is removed while the next is made. Says how many addresses were in use at
-/// most.
+/// Creates and removes pods in batches, removing one batch while creating the next. Returns the peak number of addresses in
+/// use.
 fn churn(lab: &Lab) -> usize {
     let mut chance = Chance::new(1);
     let in_use = InUse::default();
@@ -224,17 +228,17 @@ fn churn(lab: &Lab) -> usize {
     most
 }
 
-/// Who has an address.
+/// Maps each address in use to the ID of its container.
 type InUse = Mutex<BTreeMap<IpAddr, String>>;
 
 fn make(container: &Container, in_use: &InUse) {
     for address in addresses(&container.add()) {
         let other = in_use.lock().expect("no panic").insert(address, container.id().to_owned());
-        assert_eq!(other, None, "{address} is given twice, the second time to {}", container.id());
+        assert_eq!(other, None, "{address} is assigned twice, the second time to {}", container.id());
     }
 }
 
-/// An address is free as soon as its pod begins to go.
+/// Removes a container. Its addresses count as free as soon as the removal starts.
 fn remove(container: &Container, in_use: &InUse) {
     in_use.lock().expect("no panic").retain(|_, owner| *owner != container.id());
     container.del();
@@ -281,7 +285,7 @@ fn changes() {
     let (open, shut) = (probes(&["near", "friend"]), probes(&["foe"]));
     let (mut changed, begun) = (0, Instant::now());
     while begun.elapsed() < CHANGING {
-        // Of a hundred policies each is another than before.
+        // Cycle through 100 policies, and give each one a new rule every time.
         let entry = |number: usize| {
             let from = format!("app=other-{number}");
             policies::entry(&format!("busy-{}", number % 100), "app=other", Some(&from))
@@ -321,8 +325,8 @@ fn etcd_wiped() {
     etcd_away_and_back(true);
 }
 
-/// etcd goes for minutes, and comes back with all that it had or with nothing. Meanwhile pods come and go, and if nothing
-/// is lost an agent dies.
+/// Stops etcd for minutes and restarts it, with its data or, if `wiped`, empty. Pods are added and removed during the outage.
+/// If the data is kept, an agent is also killed.
 fn etcd_away_and_back(wiped: bool) {
     let start = Instant::now();
     let nodes = ["n1", "n2", "n3"];
@@ -341,7 +345,8 @@ fn etcd_away_and_back(wiped: bool) {
     let (gone, away) = (Instant::now(), away());
     lab.lab(&["pod", "add", "new", "--node", "n1"]).ok();
     let mut pods = come_and_go(&lab, &nodes, gone + away / 2);
-    // One that starts anew knows only what the store has: a limit that docs/operations/stores.md tells of.
+    // Kill an agent only if etcd keeps its data, because a restarted agent knows only what is in the store.
+    // docs/operations/stores.md describes this limit.
     if !wiped {
         lab.end_agent("n2", Signal::SIGKILL);
         lab.start_agent("n2");
@@ -351,14 +356,14 @@ fn etcd_away_and_back(wiped: bool) {
     for node in nodes {
         assert_eq!(lab.verb(node, &["status"]).code, 1, "{node} has no store");
     }
-    assert_eq!(nodes.map(|node| lab.ways(node)), before.0, "while it is away");
+    assert_eq!(nodes.map(|node| lab.ways(node)), before.0, "while etcd is down");
 
     lab.lab(&["store", "start"]).ok();
     let back = Instant::now();
     lab.wait_until_healthy(&nodes);
     let healthy = back.elapsed();
     if !holds_within(HEALED, || state() == before) {
-        assert_eq!(state(), before, "after it is back");
+        assert_eq!(state(), before, "after etcd is back");
     }
     lab.join("n4", "p4", 5);
     let probed = probing.elapsed();
@@ -384,7 +389,7 @@ fn away() -> Duration {
     std::env::var(AWAY_SECONDS).map_or(AWAY, |text| Duration::from_secs(text.parse().expect("seconds")))
 }
 
-/// Fails with what each look saw.
+/// Asserts that all pods reach each other within `patience`. On failure, prints the unreachable pairs of each attempt.
 fn assert_full_within(lab: &Lab, patience: Duration) {
     let (start, mut seen) = (Instant::now(), Vec::new());
     while start.elapsed() < patience {
@@ -410,8 +415,8 @@ fn assert_full_within(lab: &Lab, patience: Duration) {
     panic!("the new pod is not reached: {seen:?}");
 }
 
-/// Makes a pod on one node after the other, which reaches all others and is reached, and removes it; until then. Says how
-/// many.
+/// Until the deadline `until`, adds a pod on each node in turn, checks full connectivity, and removes the pod. Returns the
+/// number of pods added.
 fn come_and_go(lab: &Lab, nodes: &[&str], until: Instant) -> usize {
     let mut pods = 0;
     while Instant::now() < until {

@@ -1,4 +1,4 @@
-//! Containers of Docker and podman, through everything that may happen to Docker's daemon, to the agent and to the machine.
+//! Tests that Docker and podman containers survive restarts of the Docker daemon, the agent and the machine.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -13,9 +13,10 @@ use tartan_vm::{Cache, Guest, Release};
 use super::row;
 
 const SEED: u64 = 1;
-/// How long the agent may take to have what the engine has: it compares once a minute, and released addresses rest.
+/// Time limit for the agent's endpoints to match the engine's containers. The agent compares them once a minute, and released
+/// addresses are not freed immediately.
 const SETTLED: Duration = Duration::from_secs(100);
-/// What the names of containers begin with that their engine is to start again.
+/// Name prefix of the containers that run with `--restart always`.
 const ALWAYS: &str = "always-";
 
 const SERVICES: &str = "\
@@ -27,7 +28,7 @@ networks:
 ";
 
 const REBOOT: &str = include_str!("reboot.sh");
-/// What one boot of a virtual machine may take, whose processor is emulated.
+/// Time limit for one boot of a virtual machine with an emulated CPU.
 const BOOT: Duration = Duration::from_secs(900);
 
 #[test]
@@ -50,7 +51,8 @@ fn compose() {
     }
     n1.run("cd /root; docker-compose -p app down -t 0");
     assert_settled(&site);
-    // Without an agent a network is of no use, also one that a person made. The agent would replace this one.
+    // `tartan uninstall` must also remove a network that the user created, because it is useless without the agent. Create one
+    // that differs from the agent's configuration.
     n1.run("docker network rm tartan; docker network create -d tartan --ipam-driver tartan --subnet 10.244.0.0/16 tartan");
     restart_docker(n1, "TERM");
     n1.wait_for("tartan status -o json | grep DockerNetworkDiffers");
@@ -64,24 +66,24 @@ fn compose() {
     );
 }
 
-/// What may happen to a machine.
+/// A fault that the test injects on a machine.
 #[derive(Debug, Clone, Copy)]
 enum Happening {
     AgentKilled,
-    /// The engine deletes what it is told to, and the agent does not hear of it.
+    /// The engine removes a container while the agent is down, so the agent is not notified.
     ContainerRemovedWithoutAgent,
     ContainerStartedWithoutAgent,
-    /// The agent is back before the engine gives up.
+    /// A container starts while the agent is down, and the agent returns before the engine times out.
     ContainerStartedBeforeAgent,
     DockerKilled,
     DockerStopped,
     BothKilled,
-    /// Docker gives up on containers that it should start again.
+    /// Docker restarts while the agent is down, so it fails to restart its containers.
     DockerKilledWithoutAgent,
 }
 
 impl Happening {
-    /// Everything that may happen to an engine's containers. podman has no daemon.
+    /// Returns all faults that apply to the engine. podman has no daemon to kill.
     fn all(engine: Engine) -> Vec<Happening> {
         let to_agent = [
             Happening::AgentKilled,
@@ -99,7 +101,7 @@ impl Happening {
         to_agent.into_iter().chain(to_docker).collect()
     }
 
-    /// Whether containers end with Docker's daemon, so that only those of `--restart always` come back.
+    /// Returns true if this fault stops the host's containers, so that only those with `--restart always` come back.
     fn ends_containers(self, host: &Host) -> bool {
         use Happening::{BothKilled, DockerKilled, DockerKilledWithoutAgent, DockerStopped};
         let ends_docker =
@@ -122,7 +124,7 @@ impl Happening {
                 host.end_agent("KILL");
                 let (name, how) = containers.one_more();
                 let run = host.attempt(&host.command(&name, how));
-                assert_ne!(run.code, 0, "{name} has no network");
+                assert_ne!(run.code, 0, "{name} must not start without the agent");
                 host.run(&format!("{} rm -f {name}", host.engine));
                 host.start_agent();
             }
@@ -150,7 +152,7 @@ impl Happening {
     }
 }
 
-/// One daemon keeps its containers while it is away, the other one does not.
+/// Returns the host's `dockerd` options. Only on `n1` do containers keep running while the daemon is down.
 fn options(host: &Host) -> &'static str {
     if host.name == "n1" { "--live-restore" } else { "" }
 }
@@ -160,14 +162,14 @@ fn restart_docker(host: &Host, signal: &str) {
     host.start_engine(options(host));
 }
 
-/// Containers that come and go by chance.
+/// Creates and removes containers at random.
 struct Containers {
     chance: Chance,
     made: usize,
 }
 
 impl Containers {
-    /// A name, and the options to it.
+    /// Returns the name and the `run` options for a new container.
     fn one_more(&mut self) -> (String, &'static str) {
         self.made += 1;
         match self.chance.below(2) {
@@ -224,7 +226,7 @@ fn survive_storm(engine: Engine) {
         let must_run = |name: &&String| name.starts_with(ALWAYS) || !happening.ends_containers(host);
         let is_down = |name: &&String| !now.contains(*name) && all.lines().any(|line| line == *name);
         let down: Vec<&String> = before.iter().filter(must_run).filter(is_down).collect();
-        assert!(down.is_empty(), "{happening:?} on {} has ended {down:?}", host.name);
+        assert!(down.is_empty(), "{happening:?} on {} stopped {down:?}", host.name);
         let running: usize = site.hosts.iter().map(|host| host.running().len()).sum();
         most = most.max(running);
     }
@@ -244,8 +246,9 @@ fn survive_storm(engine: Engine) {
     );
 }
 
-/// Waits until each agent has what its engine runs, and nothing else, and all containers answer. Starts those that Docker has
-/// given up as soon as `status` names them; returns how many.
+/// Waits until each agent's endpoints match its engine's running containers, and asserts that all containers respond.
+///
+/// Containers that Docker failed to restart are started as soon as `tartan status` lists them. Returns their number.
 #[track_caller]
 fn assert_settled(site: &Site) -> usize {
     let mut started = 0;
@@ -261,7 +264,7 @@ fn assert_settled(site: &Site) -> usize {
     for (host, other) in [(n1, n2), (n2, n1)] {
         for (name, own) in host.endpoints() {
             for address in own {
-                assert!(addresses.insert(address), "{address} of {name} on {} is given twice", host.name);
+                assert!(addresses.insert(address), "{address} of {name} on {} is assigned twice", host.name);
                 other.assert_reaches(None, SocketAddr::new(address, 80), &name);
             }
         }
@@ -269,7 +272,7 @@ fn assert_settled(site: &Site) -> usize {
     started
 }
 
-/// What an agent has and the engine has not, or the other way round.
+/// Describes a difference between the agent's endpoints and the engine's containers, or returns `None` if they match.
 fn difference(host: &Host, started: &mut usize) -> Option<String> {
     let (engine, running) = (host.engine, host.running());
     let all = host.run(&format!("{engine} ps -a --format '{{{{.Names}}}}'"));

@@ -11,12 +11,12 @@ use tartan_vm::{Cache, Machine, Release};
 
 /// Shell functions for the hosts.
 const FUNCTIONS: &str = include_str!("upgrade.sh");
-/// Names a package to test instead of a package of the test build.
+/// Environment variable with the path of a package to test. By default, a package is made from the test build.
 const PACKAGE_VARIABLE: &str = "TARTAN_PACKAGE";
 /// Networks whose packets stay in the kernel. With encryption, `weave` would use the sleeve on kernels without ESP.
 const NETWORKS: [&str; 4] =
     ["preset: flannel", "preset: canal", "preset: calico", "preset: weave, encryption: \"off\""];
-/// The replies that every probe receives before, between and after the upgrades.
+/// Number of replies that every probe must receive before, between and after the upgrades.
 const REPLIES_PER_PHASE: usize = 1500;
 
 #[test]

@@ -1,5 +1,7 @@
-//! The same network made by hand: two hosts on a lab's wire without an agent, a pod on each, and nothing but the kernel
-//! objects that an overlay or host routes need.
+//! Manually configured networks that serve as benchmark baselines.
+//!
+//! Each has two hosts on a lab's underlay, with one pod each and no agent. The hosts have only the kernel objects that an
+//! overlay or host routes need.
 
 use std::io::Write;
 use std::net::IpAddr;
@@ -15,29 +17,29 @@ use tartan_scenarios::way::Way;
 
 use crate::product_rules::Rules;
 
-/// The numbers of the hosts on the wire: behind all nodes.
+/// Base for the hosts' underlay indexes. It is higher than the index of any lab node.
 const FIRST: u32 = 200;
 pub(crate) const VXLAN_PORT: u16 = 4790;
-/// Bytes of the largest packet on the wire.
+/// MTU of the underlay, in bytes.
 const MTU: u32 = 1500;
 
 /// One of the two hosts, with a pod.
 pub(crate) struct Host {
-    /// 1 or 2.
+    /// The host's number: 1 or 2.
     pub(crate) number: u32,
     pub(crate) netns: String,
     pub(crate) pod: String,
     pub(crate) address: IpAddr,
 }
 
-/// Both hosts. `family` is that of their pods.
+/// A manually configured network of two hosts. `family` is the address family of their pods.
 pub(crate) struct Hand {
     hosts: [Host; 2],
     family: Family,
 }
 
 impl Hand {
-    /// Two hosts whose pods reach each other through VXLAN.
+    /// Creates two hosts whose pods reach each other through VXLAN.
     pub(crate) fn overlay(lab: &Lab, underlay: Family, family: Family) -> Hand {
         let hand = Hand::plug(lab, [underlay, family], ["v1", "v2"], FIRST);
         let mtu = MTU - underlay.vxlan_overhead();
@@ -48,7 +50,7 @@ impl Hand {
         hand
     }
 
-    /// Two hosts whose pods reach each other over the wire as it is.
+    /// Creates two hosts whose pods reach each other through plain routes, without encapsulation.
     pub(crate) fn direct(lab: &Lab, family: Family) -> Hand {
         let hand = Hand::plug(lab, [family; 2], ["h1", "h2"], FIRST + 2);
         for (host, peer) in hand.pairs() {
@@ -66,7 +68,7 @@ impl Hand {
         self
     }
 
-    /// Two hosts whose pods reach each other through `tunnel.bpf.c`, over IPv4.
+    /// Creates two hosts whose pods reach each other through the BPF tunnel in `tunnel.bpf.c`, over an IPv4 underlay.
     pub(crate) fn bpf_tunnel(lab: &Lab, family: Family) -> Hand {
         let hand = Hand::plug(lab, [Family::Ipv4, family], ["b1", "b2"], FIRST);
         let (mtu, folder) = (MTU - Family::Ipv4.vxlan_overhead(), tempfile::tempdir().expect("a folder"));
@@ -94,8 +96,8 @@ impl Hand {
         hand
     }
 
-    /// Two hosts whose pods reach each other through a device that `open` makes on each. `number` tells them from others on the
-    /// wire.
+    /// Creates two hosts whose pods reach each other through a device that `open` creates on each host. `number` must be unique
+    /// for each such pair in the lab.
     pub(crate) fn through<T>(
         lab: &Lab,
         number: u32,
@@ -112,7 +114,7 @@ impl Hand {
         (hand, opened)
     }
 
-    /// Plugs two hosts with a pod each into the wire of a lab, which takes them down with itself.
+    /// Connects two hosts, with one pod each, to the lab's underlay. They are removed together with the lab.
     fn plug(lab: &Lab, [underlay, family]: [Family; 2], names: [&str; 2], first: u32) -> Hand {
         let lab: LabName = lab.name().parse().expect("a lab's name");
         let layout = Layout::plain(underlay);
@@ -129,13 +131,13 @@ impl Hand {
         hand
     }
 
-    /// From host to host, on the wire itself.
+    /// Returns the path from one host to the other, directly over the underlay.
     pub(crate) fn line(&self) -> Way {
         let [near, far] = &self.hosts;
         Way { from: path(&near.netns), to: path(&far.netns), address: far.address }
     }
 
-    /// From pod to pod.
+    /// Returns the path from one pod to the other.
     pub(crate) fn pods(&self) -> Way {
         let [near, far] = &self.hosts;
         Way { from: path(&near.pod), to: path(&far.pod), address: far.nth(self.family, 2) }
@@ -171,10 +173,10 @@ impl Hand {
         inside(&host.netns, &words, "");
     }
 
-    /// A routed pod: one address, the gateway is the link's other end.
+    /// Adds a routed pod with one address. Its gateway is the host's end of the veth pair.
     fn add_pod(&self, host: &Host) {
         let pod = host.nth(self.family, 2);
-        // Nobody waits until addresses are known to be nobody else's.
+        // `nodad` skips IPv6 duplicate address detection, so the addresses are usable immediately.
         let (gateway, at_once, setting) = match self.family {
             Family::Ipv4 => ("169.254.1.1", "", "net.ipv4.ip_forward=1"),
             Family::Ipv6 => ("fe80::1", "nodad", "net.ipv6.conf.all.forwarding=1"),
@@ -203,7 +205,8 @@ impl Host {
         text.parse().expect("a block")
     }
 
-    /// For IPv6 a link-local address: the kernel refuses one to which another route leads by another link.
+    /// Returns the gateway address for routes to this host's pods. For IPv6 it is link-local, because the kernel rejects a
+    /// gateway that another route reaches through a different link.
     fn next_hop(&self, family: Family) -> IpAddr {
         match family {
             Family::Ipv4 => self.nth(family, 0),
@@ -235,7 +238,7 @@ pub(crate) fn inside(netns: &str, command: &[&str], input: &str) -> String {
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
-        .expect("iproute2 is there");
+        .expect("iproute2 is installed");
     child.stdin.take().expect("a pipe").write_all(input.as_bytes()).expect("to write");
     let output = child.wait_with_output().expect("to wait");
     assert!(output.status.success(), "{command:?} in {netns}: {input}");

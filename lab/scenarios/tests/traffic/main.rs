@@ -4,7 +4,7 @@
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 mod fast_path;
@@ -18,11 +18,11 @@ use tartan_scenarios::{Lab, Place, figures, lock};
 use hand::Hand;
 use tartan_scenarios::way::{Metric, Way};
 
-/// Rounds, each of which measures every metric of every way; and those before them that do not count.
+/// Number of measured rounds, which follow `WARM_UP` discarded rounds. Each round measures every metric on every path.
 const ROUNDS: usize = 11;
 const WARM_UP: usize = 1;
 
-/// A series of measurements of one way.
+/// The measurements of one network path.
 struct Series {
     name: &'static str,
     way: Way,
@@ -76,8 +76,8 @@ fn compare(family: Family, word: &str) {
 
 fn measure(all: &mut [Series]) {
     for round in 0..ROUNDS + WARM_UP {
-        // One way right after the other, so that a machine that changes its pace does so for all; each round begins with
-        // another, and every second goes the other way round.
+        // Measure the paths back to back, so that changes in the machine's speed affect all of them equally. Each round starts
+        // with a different path, and every second round runs in reverse order.
         for (number, metric) in Metric::ALL.into_iter().enumerate() {
             for at in 0..all.len() {
                 let last = all.len() - 1;
@@ -96,7 +96,7 @@ fn series(name: &'static str, way: Way) -> Series {
     Series { name, way, values: Default::default() }
 }
 
-/// From the pod of the first node to that of the second.
+/// Returns the path from the first node's pod to the second node's pod.
 fn pods(lab: &Lab) -> Way {
     let [from, to] = ["p1", "p2"].map(|pod| Place::pod(lab, pod));
     Way { from: from.netns, to: to.netns, address: to.address }

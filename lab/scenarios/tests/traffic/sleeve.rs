@@ -1,4 +1,5 @@
-//! What the sleeve costs beside the kernel's VXLAN, and beside a tunnel that takes one packet a call.
+//! Benchmarks the sleeve (Tartan's userspace tunnel) against kernel VXLAN, and against a tunnel that handles one packet per
+//! system call.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,12 +17,12 @@ use crate::hand::{Hand, Host, ip, path};
 use crate::median;
 
 const ROUNDS: usize = 11;
-/// The port of both tunnels.
+/// UDP port of the sleeve and of the socat tunnel.
 const PORT: u16 = 8473;
-/// What the wire takes, in bytes.
+/// MTU of the underlay, in bytes.
 const MTU: u32 = 1500;
 
-/// A way between two pods, and what was measured on it.
+/// A network path between two pods, and its measurements.
 struct Series {
     name: &'static str,
     way: Way,
@@ -30,7 +31,7 @@ struct Series {
     round_trips: Vec<f64>,
 }
 
-/// A program of another project that ends with this.
+/// A child process that is killed on drop.
 struct Program(Child);
 
 #[test]
@@ -148,12 +149,12 @@ fn tunnel(host: &Host, peer: &Host, is_sealed: bool) -> Tunnel {
     tunnel
 }
 
-/// Starts a tunnel that reads and sends one packet after the other, as flannel's udp backend does.
+/// Starts a socat tunnel that reads and sends one packet at a time, as flannel's udp backend does.
 fn one_packet_a_call(host: &Host, peer: &Host) -> Program {
     let udp = format!("UDP-DATAGRAM:{}:{PORT},bind={}:{PORT}", peer.address, host.address);
     let mut socat = Command::new("ip");
     socat.args(["netns", "exec", &host.netns, "socat", &udp, "TUN,tun-name=single,iff-no-pi,iff-up"]);
-    let program = Program(socat.stdin(Stdio::null()).spawn().expect("iproute2 is there"));
+    let program = Program(socat.stdin(Stdio::null()).spawn().expect("iproute2 is installed"));
     wait_until("socat has made its device", Duration::from_secs(10), || {
         let show = ["-n", &host.netns, "link", "show", "single", "up"];
         Command::new("ip").args(show).output().is_ok_and(|shown| !shown.stdout.is_empty())

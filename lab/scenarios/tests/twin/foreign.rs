@@ -1,4 +1,4 @@
-//! Things of others, made beforehand, that must be as they were afterwards.
+//! Kernel objects that belong to another program. Tests create them first and check that Tartan leaves them unchanged.
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::AddressMessage;
@@ -7,12 +7,12 @@ use netlink_packet_route::route::{RouteMessage, RouteProtocol};
 use crate::rows::name;
 use crate::scratch::Node;
 
-/// The name of a pod's link, but not its alias.
+/// A name that looks like that of a pod's link. The link lacks Tartan's alias, so Tartan does not own it.
 const VETH: &str = "ttabcdef012345";
-/// rtmsg's `rtm_protocol` (rtnetlink(7)).
+/// Byte offset of `rtm_protocol` in `struct rtmsg` (rtnetlink(7)).
 const PROTOCOL: usize = 5;
 
-/// What the kernel says of a foreign link, its addresses and its routes.
+/// A snapshot of a link that Tartan does not own, with its addresses and routes.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Foreign {
     index: u32,
@@ -21,7 +21,7 @@ pub(crate) struct Foreign {
 }
 
 impl Foreign {
-    /// Makes a veth without our alias, with an address and a static route over it.
+    /// Creates a veth without Tartan's alias, with an address and a static route, and returns its snapshot.
     pub(crate) fn make(node: &Node) -> Foreign {
         let mut rtnl = node.netns.rtnl();
         rtnl.add_veth(&name(VETH), 1450.try_into().unwrap(), &name("other"), node.pods.fd()).unwrap();
@@ -33,10 +33,10 @@ impl Foreign {
         made
     }
 
-    /// Compares with how it is now.
+    /// Fails if the kernel's current state differs from this snapshot.
     pub(crate) fn check(&self, node: &Node) -> Result<(), String> {
         let now = Foreign::look(node);
-        if *self == now { Ok(()) } else { Err(format!("foreign things were {self:?} and are {now:?}")) }
+        if *self == now { Ok(()) } else { Err(format!("foreign objects were {self:?} and are {now:?}")) }
     }
 
     fn look(node: &Node) -> Foreign {

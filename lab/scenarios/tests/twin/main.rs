@@ -1,13 +1,15 @@
-//! The twin: `KernelState::apply_step`, on which the laws of plans are proven, and the kernel must agree, step by step; and plans
-//! must lead the kernel where they lead the model.
+//! Differential tests of the kernel model against the real kernel.
 //!
-//! `TARTAN_TWIN_CASES` sets how many random cases are tried, `PROPTEST_RNG_SEED` which.
+//! The planner's property tests rely on the model, `KernelState::apply_step`. It must agree with the kernel after every step,
+//! and a plan must produce the same state in both.
+//!
+//! `TARTAN_TWIN_CASES` sets the number of random cases, and `PROPTEST_RNG_SEED` sets the seed.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::indexing_slicing,
     clippy::panic,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 mod foreign;
@@ -32,7 +34,7 @@ use tartan_scenarios::lock;
 
 type Dozen = [u8; 12];
 
-/// Runs a law on random dice: each dozen of them makes one row or step.
+/// Checks the property `law` on random input. Each group of 12 random bytes generates one row or step.
 fn for_all(cases: u32, lengths: std::ops::Range<usize>, law: impl Fn(&[Dozen]) -> Result<(), String>) {
     let mut config = Config { failure_persistence: None, max_shrink_iters: 300, ..Config::default() };
     config.cases =
@@ -48,11 +50,11 @@ fn for_all(cases: u32, lengths: std::ops::Range<usize>, law: impl Fn(&[Dozen]) -
     }
 }
 
-/// The three that must agree.
+/// Three views that must agree: the model, the real kernel, and the state built from kernel notifications.
 struct Twins {
     model: KernelState,
     kernel: Kernel,
-    /// Fed by notices alone.
+    /// The state built only from kernel notifications.
     observed: KernelState,
     witness: Kernel,
 }
@@ -73,19 +75,19 @@ impl Twins {
             && done.is_ok()
             && !matches!(step, Step::Remove { .. })
         {
-            // From now on the kernel tells of it.
+            // Reading a sysctl also subscribes to its later changes.
             self.observed.rows.extend(self.kernel.read_sysctl(&key));
         }
         let read = self.witness.read(&rows::settings(&self.model.rows)).unwrap();
         let states = || {
-            [("act", &self.model), ("the observed state", &self.observed), ("the kernel", &read)]
+            [("the model", &self.model), ("the observed state", &self.observed), ("the kernel", &read)]
                 .map(listed)
                 .concat()
         };
-        let mut wrong = difference(("act", &self.model.rows), ("the kernel", &read.rows));
+        let mut wrong = difference(("the model", &self.model.rows), ("the kernel", &read.rows));
         wrong += &difference(("the observed state", &self.observed.rows), ("the kernel", &read.rows));
         if !is_same(&modelled, &done) {
-            wrong += &format!("  act answers {modelled:?}, the kernel {done:?}\n");
+            wrong += &format!("  the model returns {modelled:?}, the kernel {done:?}\n");
         }
         if self.observed.foreign != read.foreign {
             wrong += &format!("  foreign links: {:?} and {:?}\n", self.observed.foreign, read.foreign);
@@ -98,7 +100,7 @@ fn listed((who, host): (&str, &KernelState)) -> String {
     host.rows.iter().fold(format!("{who} has\n"), |text, row| text + &format!("  {row}\n"))
 }
 
-/// The texts of other answers than the known ones are the kernel's own.
+/// Compares two step results. Kernel errors are compared only by errno, because the model does not reproduce their text.
 fn is_same(a: &Result<(), StepError>, b: &Result<(), StepError>) -> bool {
     match (a, b) {
         (Err(StepError::Kernel { errno: a, .. }), Err(StepError::Kernel { errno: b, .. })) => a == b,
@@ -106,7 +108,8 @@ fn is_same(a: &Result<(), StepError>, b: &Result<(), StepError>) -> bool {
     }
 }
 
-/// A step in right or wrong order; what it changes or removes is there as it says, or not at all.
+/// Generates a random step, which may be invalid in the current state. The row that it changes or removes either exists exactly
+/// as the step describes it, or does not exist.
 fn step(dice: &mut Dice<'_>, host: &KernelState, pods: NetnsToken) -> Step {
     let what = dice.roll(8);
     let there: Vec<IfName> = host.rows.iter().filter_map(rows::link_name).collect();
@@ -128,7 +131,8 @@ fn step(dice: &mut Dice<'_>, host: &KernelState, pods: NetnsToken) -> Step {
     }
 }
 
-/// For the kernel, no metric is any metric when an IPv4 route that is not there is removed.
+/// Gives a route an explicit metric. When an IPv4 route is deleted, the kernel treats metric 0 as a wildcard, and could delete
+/// a different route.
 fn with_a_metric(row: Row) -> Row {
     match row {
         Row::Route(route) => Row::Route(Route { metric: 8400, ..route }),
@@ -136,7 +140,8 @@ fn with_a_metric(row: Row) -> Row {
     }
 }
 
-/// A link on which IPv6 starts anew gets an address from the kernel, which is not modelled.
+/// Keeps an MTU that is too small for IPv6 unchanged. Raising it would restart IPv6 on the link, and the kernel would add an
+/// address that the model does not have.
 fn keep_without_ipv6(from: &Row, to: Row) -> Row {
     match (from, to) {
         (Row::Link(from), Row::Link(to)) if from.mtu < Mtu::IPV6_MIN => {
@@ -146,8 +151,9 @@ fn keep_without_ipv6(from: &Row, to: Row) -> Row {
     }
 }
 
-/// A next hop may stay unused although its link is up, once that lost its last IPv4 address or was down; for as long as its
-/// route has others, this is not modelled. Such a route goes first.
+/// Replaces a step whose effect on a multipath route is not modeled with the removal of that route.
+///
+/// After a link was down or lost its last IPv4 address, the kernel may keep its next hop unused even though the link is up.
 fn keep_next_hops(step: Step, host: &KernelState) -> Step {
     let link = match &step {
         Step::Change { from: Row::Link(from), to: Row::Link(to) } if to.up && !from.up => &to.name,
@@ -176,12 +182,12 @@ fn model_and_kernel_agree_step_by_step() {
     });
 }
 
-/// The reconciler has done all that is wanted, and the kernel says so to a witness.
+/// Checks that the reconciler has nothing left to do, and that an independent read of the kernel returns the desired rows.
 fn check_settled(reconciler: &Reconciler<u8>, witness: &mut Kernel, want: &Rows) -> Result<(), String> {
     let unsettled: String =
         reconciler.all_out_of_sync().map(|left| format!("  unsettled: {left:?}\n")).collect();
     let read = witness.read(&rows::settings(want)).unwrap();
-    let wrong = unsettled + &difference(("the want", want), ("the kernel", &read.rows));
+    let wrong = unsettled + &difference(("the desired state", want), ("the kernel", &read.rows));
     if wrong.is_empty() { Ok(()) } else { Err(format!("{wrong}{}", listed(("the kernel", &read)))) }
 }
 
@@ -202,7 +208,7 @@ fn plans_settle_on_the_real_kernel() {
             story += &rows.iter().fold("wanted\n".into(), |text: String, row| text + &format!("  {row}\n"));
             reconciler.set_desired(&0, rows);
             reconciler.reconcile(&mut kernel, Sweep::Now, Instant::now()).unwrap();
-            // What waits for something to be cleared away is tried again, as the agent does.
+            // Retry, as the agent does: some steps succeed only after a conflicting object has been removed.
             reconciler.retry();
             reconciler.reconcile(&mut kernel, Sweep::Now, Instant::now()).unwrap();
             check_settled(&reconciler, &mut witness, &want).map_err(|wrong| format!("{story}{wrong}"))?;

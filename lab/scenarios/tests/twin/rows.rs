@@ -1,4 +1,5 @@
-//! Dice into rows: few names and addresses, so that rows meet each other often.
+//! Generates random rows (kernel objects). They use few names and addresses, so that they often conflict with or depend on each
+//! other.
 
 use std::net::IpAddr;
 use std::num::NonZeroU8;
@@ -8,10 +9,11 @@ use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::*;
 use tartan_model::{Cidr, IfName, Mac, Mtu};
 
-/// A bridge that is not ours.
+/// Name of a bridge that Tartan does not own.
 pub(crate) const FOREIGN: &str = "tartan7";
 
-/// Dice thrown beforehand, so that a failing case shrinks; when they run out each shows 0.
+/// A source of random choices. It reads bytes generated in advance, so that proptest can shrink a failing case. When the bytes
+/// run out, every roll returns 0.
 #[derive(Debug, Clone)]
 pub(crate) struct Dice<'a>(&'a [u8]);
 
@@ -20,7 +22,7 @@ impl<'a> Dice<'a> {
         Dice(thrown)
     }
 
-    /// One of `sides` numbers from 0.
+    /// Returns a number in `0..sides`.
     pub(crate) fn roll(&mut self, sides: u8) -> u8 {
         let Some((first, rest)) = self.0.split_first() else { return 0 };
         self.0 = rest;
@@ -49,7 +51,7 @@ fn mac(last: u8) -> Mac {
     Mac::from_bytes([2, 0, 0, 0, 0, last])
 }
 
-/// A row of any table; what is not a link stands on one of `links`. The other ends of veths go to `pods`.
+/// Generates a row of any kind. Rows that need a link use one of `links`. Veth peers go into the namespace `pods`.
 pub(crate) fn row(dice: &mut Dice<'_>, links: &[IfName], pods: NetnsToken) -> Row {
     match dice.roll(5) {
         0 => Row::Link(link(dice, pods)),
@@ -58,7 +60,7 @@ pub(crate) fn row(dice: &mut Dice<'_>, links: &[IfName], pods: NetnsToken) -> Ro
     }
 }
 
-/// The ruleset, or an element that needs it.
+/// Generates the nftables ruleset, or an element of one of its sets.
 pub(crate) fn filter(dice: &mut Dice<'_>) -> Row {
     let pod = name("tt00000000000a");
     let table = dice.pick(&TableFamily::ALL).unwrap();
@@ -73,7 +75,7 @@ pub(crate) fn filter(dice: &mut Dice<'_>) -> Row {
             })
         }
         1 => SOURCES.element(table, (pod, mac(1 + dice.roll(2)), ip(dice.word(&["10.0.1.5", "10.0.1.6"])))),
-        // The table for ARP has no other set.
+        // `SOURCES` is the only set in the ARP table.
         _ if table == TableFamily::Arp => SOURCES.element(table, (pod, mac(3), ip("10.0.1.7"))),
         2 => MACS.element(table, (pod, mac(1 + dice.roll(2)))),
         3 => SOURCES.element(table, (pod, mac(1), ip(dice.word(&["fd00::5", "fe80::5"])))),
@@ -82,7 +84,7 @@ pub(crate) fn filter(dice: &mut Dice<'_>) -> Row {
     }
 }
 
-/// A row that stands on one of these links, or on any if there are none.
+/// Generates a row that depends on one of `links`, or on a random link if `links` is empty.
 pub(crate) fn standing(dice: &mut Dice<'_>, links: &[IfName]) -> Row {
     let table = dice.roll(12);
     let on = dice.pick(links).unwrap_or_else(|| any_name(dice));
@@ -101,7 +103,7 @@ pub(crate) fn standing(dice: &mut Dice<'_>, links: &[IfName]) -> Row {
     }
 }
 
-/// A setting of the node or of a link. IPv6 stays on: what goes with it is not modelled.
+/// Generates a global or per-link sysctl. It never disables IPv6, because the side effects of that are not modeled.
 fn sysctl(dice: &mut Dice<'_>, on: IfName) -> Sysctl {
     match dice.roll(4) {
         0 => Sysctl { key: SysctlKey::Ipv4Forward, value: dice.roll(2).into() },
@@ -110,24 +112,24 @@ fn sysctl(dice: &mut Dice<'_>, on: IfName) -> Sysctl {
     }
 }
 
-/// A limit of which the kernel writes the rate in one way or another.
+/// Generates a rate limit. The kernel encodes rates that fit in 32 bits differently from larger ones, so both occur.
 fn qdisc(dice: &mut Dice<'_>, on: IfName) -> Qdisc {
     let rate = if dice.roll(2) == 0 { 125_000 } else { 5 << 30 };
     Qdisc { link: on, rate, burst: 1_562_500, limit: 131_072 }
 }
 
-/// The settings among these rows.
+/// Returns the keys of the sysctls in `rows`.
 pub(crate) fn settings(rows: &Rows) -> Vec<SysctlKey> {
     let key = |row: &Row| if let Row::Sysctl(row) = row { Some(row.key.clone()) } else { None };
     rows.iter().filter_map(key).collect()
 }
 
-/// The name of a row that is a link.
+/// Returns the link's name if the row is a link.
 pub(crate) fn link_name(row: &Row) -> Option<IfName> {
     if let Row::Link(link) = row { Some(link.name.clone()) } else { None }
 }
 
-/// The name of a link that may be there or not.
+/// Picks a random link name. The link may not exist.
 pub(crate) fn any_name(dice: &mut Dice<'_>) -> IfName {
     name(dice.word(&[
         "tartan0",
@@ -161,7 +163,7 @@ pub(crate) fn link(dice: &mut Dice<'_>, pods: NetnsToken) -> Link {
     }
 }
 
-/// Two names share a network id and port at times, and `tartan1` is a bridge at times and at times not.
+/// Picks the kind of a link. Sometimes two VXLAN links get the same VNI and port, and `tartan1` is not always a bridge.
 fn kind(dice: &mut Dice<'_>, name: &str) -> LinkKind {
     let port = if dice.roll(4) == 3 { 8479 } else { 8472 };
     let vxlan = |vni: u32, local| LinkKind::Vxlan { vni: vni.try_into().unwrap(), local: ip(local), port };
@@ -178,14 +180,14 @@ fn kind(dice: &mut Dice<'_>, name: &str) -> LinkKind {
 fn master(dice: &mut Dice<'_>, kind: &LinkKind) -> Option<IfName> {
     match (dice.roll(16), kind) {
         (0..2, LinkKind::Bridge) | (0, _) => Some(any_name(dice)),
-        // Of a foreign master the model does not know that it is a bridge, and takes no other bridge.
+        // The model does not know that the foreign master is a bridge, so only veths are attached to it, never bridges.
         (1, LinkKind::Veth) => Some(name(FOREIGN)),
         (2..8, LinkKind::Veth | LinkKind::Vxlan { .. }) => Some(name("tartan0")),
         _ => None,
     }
 }
 
-/// No two IPv4 addresses of one network on one link: which of them is the primary one is not modelled.
+/// Generates an address. A link never gets two IPv4 addresses in one subnet, because the model does not track which is primary.
 pub(crate) fn address(dice: &mut Dice<'_>, on: IfName) -> Address {
     let v4 = ["10.0.1.1/24", "10.0.1.1/24", "10.0.1.1/32", "10.0.2.1/24", "169.254.1.1/32"];
     let v6 = ["fd00::1/64", "fd00::1/64", "fd00::1/128", "fd00:2::1/64", "fe80::1/64"];
@@ -201,8 +203,8 @@ pub(crate) fn fdb(dice: &mut Dice<'_>, on: IfName) -> Fdb {
     Fdb { link: on, mac: mac(7 + dice.roll(2)), dst: ip(dst) }
 }
 
-/// Only of tunnels does the kernel driver read what is behind a port. No link has such an address, which the bridge would take for
-/// its own.
+/// Generates a bridge forwarding entry. The port is always a tunnel, because the kernel driver reads these entries only for
+/// tunnels. No link has the MAC address, or the bridge would treat it as local.
 fn port_mac(dice: &mut Dice<'_>) -> PortMac {
     let [bridge, port] = [["tartan0", "tartan1"], ["tartan.1", "tartan.2"]].map(|of| name(dice.word(&of)));
     PortMac { bridge, mac: mac(11 + dice.roll(2)), port }
@@ -213,7 +215,7 @@ pub(crate) fn neighbor(dice: &mut Dice<'_>, on: IfName) -> Neighbor {
     Neighbor { link: on, address, mac: mac(5 + dice.roll(2)) }
 }
 
-/// Two next hops on one link or on two, of which the second may not be there.
+/// Generates two next hops, on the same link or on different links. The second link may not exist.
 fn next_hops(dice: &mut Dice<'_>, gateways: &[&str], on: IfName) -> NextHops {
     let other = if dice.roll(3) == 0 { on.clone() } else { any_name(dice) };
     let weight = NonZeroU8::MIN.saturating_add(dice.roll(2));
@@ -221,7 +223,7 @@ fn next_hops(dice: &mut Dice<'_>, gateways: &[&str], on: IfName) -> NextHops {
     NextHops::new([NextHop::new(ip(dice.word(gateways)), on), heavy]).unwrap()
 }
 
-/// Some gateways and sources are addresses of links, some are not.
+/// Generates a route. Only some of the possible gateways and sources are addresses that links can have.
 pub(crate) fn route(dice: &mut Dice<'_>, on: IfName) -> Route {
     let v6 = dice.roll(2) == 1;
     let destinations = if v6 {
@@ -243,7 +245,7 @@ pub(crate) fn route(dice: &mut Dice<'_>, on: IfName) -> Route {
         3..5 => RouteKind::Via { next_hops: next_hops(dice, &gateways, on) },
         _ => RouteKind::Blackhole,
     };
-    // Next hops on several links lose a link-local source one by one, which is not modelled.
+    // Avoid link-local sources: the kernel removes such a source from each next hop separately, which is not modeled.
     let sources = if matches!(kind, RouteKind::Via { .. }) { &sources[..2] } else { &sources };
     let source = (dice.roll(5) < 2).then(|| ip(dice.word(sources)));
     let metric = if dice.roll(4) == 3 { 8400 } else { Route::default_metric(dst.family()) };

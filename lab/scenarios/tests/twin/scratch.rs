@@ -1,4 +1,4 @@
-//! Network namespaces that go with their guard, and what two hosts are compared by.
+//! Temporary network namespaces, and helpers that compare kernel states.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -10,7 +10,7 @@ use crate::rows::{self, name};
 
 static NUMBER: AtomicU32 = AtomicU32::new(0);
 
-/// A namespace that goes with its guard, also when a test panics.
+/// A network namespace that is deleted on drop, even if the test panics.
 pub(crate) struct Scratch {
     name: String,
     netns: OwnedFd,
@@ -43,7 +43,7 @@ impl Drop for Scratch {
     }
 }
 
-/// A node whose loopback link is up, and a namespace for the other ends of its veths.
+/// A node's namespace with its loopback link up, and a second namespace for the peers of its veths.
 pub(crate) struct Node {
     pub(crate) netns: Scratch,
     pub(crate) pods: Scratch,
@@ -56,20 +56,20 @@ impl Node {
         node
     }
 
-    /// The kernel driver, which can put the other ends of veths where the token says.
+    /// Opens the kernel driver. Also returns the token with which the driver can put veth peers into the pods' namespace.
     pub(crate) fn hand(&self) -> (Kernel, NetnsToken) {
         let mut kernel = self.netns.kernel();
         let pods = kernel.adopt(self.pods.netns.try_clone().unwrap());
         (kernel, pods)
     }
 
-    /// One that only looks, so that what it reads does not help the driver.
+    /// Opens a second kernel handle for verification, so that the test's reads do not affect the driver under test.
     pub(crate) fn witness(&self) -> Kernel {
         self.netns.kernel()
     }
 }
 
-/// Takes in what the kernel told since the last time, in the way of the reconciler.
+/// Applies pending kernel notifications to `observed`, as the reconciler does.
 pub(crate) fn follow(kernel: &mut Kernel, observed: &mut KernelState) {
     let notices = kernel.poll_events();
     for notice in notices.rows {
@@ -92,10 +92,10 @@ pub(crate) fn follow(kernel: &mut Kernel, observed: &mut KernelState) {
     }
 }
 
-/// What one has and the other has not; empty when they agree.
+/// Lists the rows that only one side has. Returns an empty string if both sides agree.
 pub(crate) fn difference(left: (&str, &Rows), right: (&str, &Rows)) -> String {
     let only = |a: (&str, &Rows), b: &Rows| -> String {
-        // Of a ruleset that another hand wrote a hand only knows that it is there.
+        // A kernel handle cannot verify a ruleset that another handle wrote, so only its presence is compared.
         let same = |row: &Row, other: &Row| row.matches(other) || matches!(row, Row::Ruleset(_));
         let missing = a.1.iter().filter(|row| !b.get(&row.key()).is_some_and(|other| same(row, other)));
         missing.map(|row| format!("  only in {}: {row:?}\n", a.0)).collect()

@@ -1,14 +1,14 @@
-//! Random wants that a kernel can have: what `KernelState::apply_step` takes when it is built from the ground up.
+//! Generates random desired states that are valid: `KernelState::apply_step` accepts their rows, starting from an empty state.
 
 use tartan_dataplane::*;
 use tartan_model::Mtu;
 
 use crate::rows::{self, Dice};
 
-/// One row at most for each dozen of dice.
+/// Generates a desired state. Each group of 12 random bytes yields at most one link, one dependent row and one nftables row.
 pub(crate) fn want(dice: &[[u8; 12]], pods: NetnsToken) -> Rows {
     let mut links: Vec<Link> = dice.iter().step_by(4).map(|thrown| link(thrown, pods)).collect();
-    // A name of ours as a master is a bridge of ours, and stands before its ports.
+    // Bridges come first, because a master must exist before its ports.
     links.sort_by_key(|link| link.kind != LinkKind::Bridge);
     let mut host = KernelState::default();
     let mut want: Rows = links.into_iter().map(Row::Link).filter(|row| takes(&mut host, row)).collect();
@@ -18,31 +18,33 @@ pub(crate) fn want(dice: &[[u8; 12]], pods: NetnsToken) -> Rows {
     standing.retain(|row| !is_lone(row));
     standing.sort_by_key(Row::key);
     want.extend(standing.into_iter().filter(|row| takes(&mut host, row)));
-    // The ruleset comes first, if it is wanted at all.
+    // Sorting puts the ruleset, if there is one, before its set elements.
     let mut filter: Vec<Row> =
         dice.iter().skip(1).step_by(3).map(|thrown| rows::filter(&mut Dice::new(thrown))).collect();
     filter.sort_by_key(Row::key);
     want.extend(filter.into_iter().filter(|row| takes(&mut host, row)));
-    // What is accepted and then not there as asked (an address that keeps its length, a forwarding entry on a bridge)
-    // is nothing to want.
+    // Drop rows that are accepted but not stored as requested, such as an address that keeps its old prefix length, or a
+    // forwarding entry on a bridge.
     want.retain(|row| host.rows.get(&row.key()).is_some_and(|found| row.matches(found)));
     want.retain(|row| !matches!(row, Row::Route(_)) || can_come_last(&host, row));
     want
 }
 
-/// A link that has IPv6 throughout: one that gets it back gets an address from the kernel, a while later.
+/// Generates a link whose MTU is large enough for IPv6. If IPv6 were re-enabled later, the kernel would add an address
+/// asynchronously.
 fn link(thrown: &[u8], pods: NetnsToken) -> Link {
     let link = rows::link(&mut Dice::new(thrown), pods);
     Link { mtu: link.mtu.max(Mtu::IPV6_MIN), ..link }
 }
 
-/// IPv6 addresses are wanted with one length each: to take the place of another length, an address has to be made
-/// again once that is gone, and until the kernel is read anew nobody asks for it.
+/// Returns true for a /128 address. These are excluded so that each IPv6 address has only one prefix length. To change the
+/// length, the address must be deleted and created again, and nothing requests that until the next full read of the kernel.
 fn is_lone(row: &Row) -> bool {
     matches!(row, Row::Address(row) if row.address.length() == 128)
 }
 
-/// A next hop may be refused for a route that is made later (`KernelState::apply_step` knows when): that depends on the order.
+/// Returns true if the route can be created after all other rows. The kernel may reject a next hop because of another route
+/// (see `KernelState::apply_step`), so success can depend on the order.
 fn can_come_last(host: &KernelState, route: &Row) -> bool {
     let mut host = host.clone();
     host.apply_step(&Step::Remove { row: route.clone() }).is_ok() && takes(&mut host, route)

@@ -1,4 +1,4 @@
-//! A pod's rules are there before its first packet.
+//! Tests that a pod's policy rules are installed before it sends its first packet.
 
 use tartan_scenarios::births::no_packet_escapes;
 

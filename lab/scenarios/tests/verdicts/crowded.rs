@@ -1,4 +1,4 @@
-//! How long a new pod waits while a deleted pod's entries are removed from a large conntrack table.
+//! Measures how long a new pod waits while a deleted pod's entries are removed from a large conntrack table.
 
 use std::net::{IpAddr, UdpSocket};
 use std::path::Path;

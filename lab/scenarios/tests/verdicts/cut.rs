@@ -1,4 +1,4 @@
-//! A deny means dead: connections that live stop, others do not lose a packet.
+//! Tests that a new deny cuts established connections, and that allowed connections lose no packets.
 
 use std::time::{Duration, Instant};
 
@@ -7,14 +7,14 @@ use tartan_scenarios::{Lab, Probe};
 use crate::{add_pods, apply, lab, only_from};
 use tartan_scenarios::streams::{Kind, Stream};
 
-/// How long after `apply --wait` something may still come through: 50 ms is the aim.
+/// Maximum time after `apply --wait` during which denied traffic may still pass. The target is 50 ms.
 const CEILING: Duration = Duration::from_millis(250);
 
-/// How long policy changes without a pause, and how often at least.
+/// Minimum duration of the continuous policy changes. `CHANGES` is their minimum number.
 const CHANGING: Duration = Duration::from_secs(2);
 const CHANGES: u32 = 20;
 
-/// Streams of every kind from a pod to another, in both families.
+/// Starts streams of every kind from one pod to another, in both address families.
 fn streams(lab: &Lab, from: &str, to: &str, first_port: u16) -> Vec<Stream> {
     let (client, server) = (lab.netns(&format!("default_{from}")), lab.netns(&format!("default_{to}")));
     let addresses = lab.addresses(&format!("default/{to}"));
@@ -34,7 +34,7 @@ fn denied_streams_stop(attachment: &str) {
         .iter()
         .map(|address| Probe::start(&lab.netns("default_friend"), *address, Duration::from_millis(5)))
         .collect();
-    // Begun without any policy, then judged by one that allows them.
+    // The streams start without any policy. Then a policy that allows them is applied.
     let all: Vec<Stream> = [streams(&lab, "near", "server", 9000), streams(&lab, "far", "server", 9100)]
         .into_iter()
         .flatten()
@@ -49,7 +49,7 @@ fn denied_streams_stop(attachment: &str) {
     let applied = Instant::now();
     std::thread::sleep(CEILING * 4);
     for stream in &all {
-        let last = stream.last().expect("it lived");
+        let last = stream.last().expect("the stream received data");
         let late = last.saturating_duration_since(applied);
         println!(
             "{attachment} {:?}: last {:?} after the beginning, {late:?} after the end of apply",
@@ -65,13 +65,13 @@ fn denied_streams_stop(attachment: &str) {
         assert!(outcome.lost.is_empty(), "lost while it was allowed: {outcome:?}");
     }
 
-    // A label is as good as a policy.
+    // A label change must cut connections just as a policy change does.
     lab.lab(&["pod", "label", "friend", "app=foe"]).ok();
     apply(&lab, &only_from("server", &["friend"]));
     let applied = Instant::now();
     std::thread::sleep(CEILING * 4);
     for stream in &friends {
-        assert!(stream.last().expect("it lived").saturating_duration_since(applied) < CEILING);
+        assert!(stream.last().expect("the stream received data").saturating_duration_since(applied) < CEILING);
     }
 }
 

@@ -1,4 +1,5 @@
-//! While an agent is dead or starts, verdicts stay as they were; what somebody does to the rules opens nothing.
+//! Tests that verdicts do not change while an agent is down or starting, and that external changes to the rules do not let
+//! denied traffic through.
 
 use std::time::Duration;
 
@@ -7,7 +8,8 @@ use tartan_scenarios::{Lab, Probe};
 
 use crate::{add_pods, apply, connects, lab, on_node, only_from};
 
-/// A refused connection takes a second: all of them are tried at once.
+/// Asserts that `friend` can connect to the server and `foe` cannot. A denied attempt takes a second, so the addresses are
+/// tested in parallel.
 fn open_and_shut(lab: &Lab) {
     let addresses = lab.addresses("default/server");
     std::thread::scope(|scope| {
@@ -49,7 +51,7 @@ fn a_dead_agent_leaves_verdicts_as_they_were() {
     }
     for probe in shut {
         let outcome = probe.finish();
-        assert_eq!(outcome.sent, outcome.lost.len() as u64, "something came through");
+        assert_eq!(outcome.sent, outcome.lost.len() as u64, "a denied packet got through");
     }
 }
 
@@ -67,12 +69,12 @@ fn a_foreign_flush_opens_nothing_while_the_agent_lives_and_is_undone_by_the_next
         .iter()
         .map(|to| Probe::start(&lab.netns("default_foe"), *to, Duration::from_millis(1)))
         .collect();
-    // Owned tables are passed over, or the whole is refused.
+    // The kernel either skips the tables that the agent owns, or rejects the whole flush.
     flush(&lab);
     open_and_shut(&lab);
     for probe in shut {
         let outcome = probe.finish();
-        assert_eq!(outcome.sent, outcome.lost.len() as u64, "something came through");
+        assert_eq!(outcome.sent, outcome.lost.len() as u64, "a denied packet got through");
     }
     lab.end_agent("n1", Signal::SIGKILL);
     assert!(flush(&lab));
@@ -81,7 +83,7 @@ fn a_foreign_flush_opens_nothing_while_the_agent_lives_and_is_undone_by_the_next
     open_and_shut(&lab);
 }
 
-/// Frames are judged where the bridge shows them to the hooks of IP.
+/// Policies see bridged frames only if the bridge passes them to the IP netfilter hooks. Otherwise, the frames must be dropped.
 #[test]
 fn a_bridge_that_shows_no_frames_is_shut() {
     let lab = lab("t-unseen", "bridge");
@@ -90,7 +92,7 @@ fn a_bridge_that_shows_no_frames_is_shut() {
     open_and_shut(&lab);
     let sysctls = "sysctl -qw net.bridge.bridge-nf-call-iptables=0 net.bridge.bridge-nf-call-ip6tables=0";
     assert!(on_node(&lab, sysctls));
-    // It is a setting of the bridge itself.
+    // The global sysctls have no effect, because Tartan enables `nf_call_iptables` on the bridge itself.
     open_and_shut(&lab);
     lab.end_agent("n1", Signal::SIGKILL);
     let bridge = "ip link set $(ip -br link show type bridge | cut -d' ' -f1) type bridge";
@@ -105,7 +107,8 @@ fn a_bridge_that_shows_no_frames_is_shut() {
     open_and_shut(&lab);
 }
 
-/// Bridges, of others too, are there before the rules that frames pass: seen frames go on all the same.
+/// Allowed frames must pass even if a bridge, possibly another program's, existed before Tartan's bridge rules. That changes
+/// the order in which the netfilter hooks are registered.
 #[test]
 fn policy_comes_to_bridged_pods_that_live() {
     let sets = ["--set", "attachment=bridge", "--set", "policy=false"];
@@ -120,7 +123,7 @@ fn policy_comes_to_bridged_pods_that_live() {
     apply(&lab, &network.to_string());
     let frames = "nft list chain bridge tartan unjudged";
     assert!(on_node(&lab, frames) && reaches());
-    // Made anew, they are registered behind the bridge.
+    // After a flush, the chains are recreated, so their hooks are registered after those of the bridge.
     lab.end_agent("n1", Signal::SIGKILL);
     assert!(flush(&lab) && !on_node(&lab, frames));
     lab.start_agent("n1");

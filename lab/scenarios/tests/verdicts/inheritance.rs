@@ -36,7 +36,7 @@ impl Sockets {
     }
 }
 
-/// The pod `db` on `n1`, and a pod that it has talked to until that pod was deleted.
+/// The state left by a deleted pod that had exchanged packets with the pod `db` on `n1`.
 struct Departed {
     db: Sockets,
     addresses: Vec<IpAddr>,
@@ -55,7 +55,7 @@ impl Departed {
         (Departed { db, addresses, number }, old)
     }
 
-    /// Adds a pod at the same addresses, which may not talk to `db`, nor `db` to it.
+    /// Adds a new pod with the deleted pod's addresses, and asserts that no packets pass between it and `db`.
     #[track_caller]
     fn assert_nothing_is_inherited(&self, lab: &Lab, node: &str) -> Container {
         let new = Container::make(lab, node, self.number + 100);
@@ -65,7 +65,7 @@ impl Departed {
         new
     }
 
-    /// Returns true if a node has an entry of the flow that has seen a reply.
+    /// Returns true if the node has a conntrack entry for the flow, and the entry has seen a reply.
     fn is_tracked_on(&self, lab: &Lab, node: &str) -> bool {
         let (table, port) = (lab.on_node(node, &["cat", "/proc/net/nf_conntrack"]), 7900 + self.number);
         table.lines().any(|line| line.contains(&format!("dport={port} ")) && !line.contains("UNREPLIED"))
@@ -86,7 +86,7 @@ fn flows_end_with_their_pod() {
         for (number, node) in ["n1", "n2"].into_iter().enumerate() {
             let (departed, old) = Departed::after_talking(&lab, node, number);
             old.del();
-            // The peer goes on sending for a while, after the first sweep.
+            // The peer keeps sending after the agent's first conntrack cleanup.
             std::thread::sleep(MAX_DELAY);
             departed.db.0.iter().zip(&departed.addresses).for_each(|(socket, address)| {
                 socket.send_to(b"x", (*address, socket.local_addr().unwrap().port())).ok();
@@ -142,7 +142,7 @@ fn a_pod_that_moves_in_a_segment_keeps_its_flows() {
     wait_until("the client reaches the server", TIMEOUT, || client.reach(&server) == [true; 2]);
     for node in ["n1", "n2"] {
         lab.lab(&["pod", "move", "server", "--node", node]).ok();
-        // Only the server sends, which the policy allows as replies.
+        // Only the server sends. The policy allows its packets because they are replies.
         wait_until("the flows go on", TIMEOUT, || server.reach(&client) == [true; 2]);
         std::thread::sleep(5 * MAX_DELAY);
         assert_eq!(server.reach(&client), [true; 2], "on {node}");

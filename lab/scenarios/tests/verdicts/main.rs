@@ -1,10 +1,10 @@
-//! Verdicts over time: what lives when policy changes, when agents die, when pods come.
+//! Tests policy verdicts over time: while policies change, agents are killed and pods are added.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 mod births;
@@ -24,13 +24,13 @@ use std::time::Duration;
 use tartan_scenarios::policies::{add_pods, apply, lab, only_from};
 use tartan_scenarios::{Lab, inside};
 
-/// Whether a TCP connection opens from a namespace, within a second.
+/// Returns true if a TCP connection from the namespace `from` succeeds within a second.
 fn connects(from: &Path, to: IpAddr, port: u16) -> bool {
     let connect = || std::net::TcpStream::connect_timeout(&(to, port).into(), Duration::from_secs(1)).is_ok();
     inside(from, connect)
 }
 
-/// Runs a command on the node `n1`; whether it succeeded.
+/// Runs a shell command on the node `n1`, and returns true if it succeeds.
 fn on_node(lab: &Lab, command: &str) -> bool {
     let netns = format!("tartan-{}_n1", lab.name());
     let mut ip = Command::new("ip");

@@ -1,4 +1,4 @@
-//! Policies where a node is an end, or sends in a pod's name.
+//! Tests policies for traffic to and from nodes, including packets that a node sends with a pod's source address.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, TcpListener, UdpSocket};
@@ -10,7 +10,7 @@ use tartan_scenarios::{Lab, inside, wait_until};
 
 use crate::{add_pods, apply, connects, lab, only_from};
 
-/// What the agent of a node says of a connection.
+/// Returns true if `tartan explain` on `n1` reports that the connection is allowed.
 fn explained(lab: &Lab, from: &str, to: &str, family: &str) -> bool {
     let answer = lab.verb("n1", &["explain", from, to, "--family", family]);
     assert!(answer.code < 2, "{answer:?}");
@@ -59,8 +59,8 @@ fn what_a_node_sends_in_a_pods_name_is_judged() {
     for (family, server) in lab.addresses("default/server").into_iter().enumerate() {
         let bind = || UdpSocket::bind((server, 7100)).expect("a socket");
         let receiver = inside(&lab.netns("default_server"), bind);
-        receiver.set_read_timeout(Some(Duration::from_millis(500))).expect("a limit");
-        // As IPVS passes packets to a Service on.
+        receiver.set_read_timeout(Some(Duration::from_millis(500))).expect("a timeout");
+        // Sends from the node with the client pod's source address, as IPVS does when it forwards packets for a Service.
         let send = |client: &str| {
             let client = lab.addresses(&format!("default/{client}"))[family];
             let sender = inside(&lab.netns("n1"), || {
@@ -73,14 +73,14 @@ fn what_a_node_sends_in_a_pods_name_is_judged() {
                 let socket =
                     nix::sys::socket::socket(kind, nix::sys::socket::SockType::Datagram, flags, None)
                         .expect("a socket");
-                setsockopt(&socket, sockopt::IpTransparent, &true).expect("to speak for others");
+                setsockopt(&socket, sockopt::IpTransparent, &true).expect("to set IP_TRANSPARENT");
                 let address =
                     nix::sys::socket::SockaddrStorage::from(std::net::SocketAddr::new(client, 7200));
                 nix::sys::socket::bind(std::os::fd::AsRawFd::as_raw_fd(&socket), &address)
                     .expect("the address");
                 UdpSocket::from(socket)
             });
-            // A policy that refuses it may say so to the sender.
+            // The send may fail if a policy denies the packet.
             let _ = sender.send_to(client.to_string().as_bytes(), (server, 7100));
             client
         };
@@ -119,7 +119,7 @@ fn egress_policies_hold_towards_a_pods_own_node() {
             );
         }
         assert!(!explained(&lab, "web", "node:n1:10250", "ipv4"));
-        // The node still reaches its pods, as for probes.
+        // The node can still reach its pods, which kubelet's probes require.
         for address in lab.addresses("default/web") {
             assert!(connects(&lab.netns("n1"), address, 80), "{attachment}: {address}");
         }
@@ -137,9 +137,9 @@ fn a_network_of_before_there_was_the_choice_stays_open_and_says_so() {
     add_pods(&lab, &["web@n1"]);
     let told = || lab.status("n1")["conditions"].to_string().contains("EgressToNodeNotJudged");
     assert!(!told());
-    // As an agent of release 0.1.0 leaves it.
+    // Delete the setting from the store, to simulate a network that release 0.1.0 created.
     let store = tartan_store::Sqlite::open(&lab.file("store", "tartan.db")).expect("the store");
     let gone = tartan_store::Store::delete(&store, "egress-to-node/default", tartan_store::Expect::Any);
     assert!(gone.expect("the store").is_some());
-    wait_until("it is told", Duration::from_secs(5), told);
+    wait_until("the condition is reported", Duration::from_secs(5), told);
 }

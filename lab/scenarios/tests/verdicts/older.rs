@@ -1,4 +1,4 @@
-//! Connections that are older than policy: they are judged by who opened them.
+//! Tests connections that were opened before policy was enabled. Their direction must be that of the original connect.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream};
@@ -13,7 +13,7 @@ use crate::{add_pods, apply, only_from};
 
 const PORT: u16 = 7000;
 
-/// A download: only the server speaks.
+/// A TCP connection on which only the server sends data.
 struct Download {
     client: TcpStream,
 }
@@ -28,16 +28,16 @@ impl Download {
         let (mut accepted, _) = listener.accept().expect("a connection");
         let stop = Arc::clone(stop);
         thread::spawn(move || {
-            // Until the client is gone, or the test is over.
+            // Send until the client disconnects or the test ends.
             while !stop.load(Ordering::Relaxed) && accepted.write_all(b".").is_ok() {
                 thread::sleep(Duration::from_millis(20));
             }
         });
-        client.set_read_timeout(Some(Duration::from_millis(1500))).expect("a limit");
+        client.set_read_timeout(Some(Duration::from_millis(1500))).expect("a timeout");
         Download { client }
     }
 
-    /// Whether anything comes, once what came before was read.
+    /// Returns true if data still arrives. Reads several times to get past data that was already buffered.
     fn goes_on(&mut self) -> bool {
         let mut buffer = [0; 4096];
         (0..3).all(|_| self.client.read(&mut buffer).is_ok_and(|read| read > 0))
@@ -64,7 +64,7 @@ fn a_download_of_before_policy_is_judged_by_who_called() {
         }
         let network = lab.ask("n1", &["get", "clusternetwork", "default"]).to_string();
         apply(&lab, &network.replacen(r#""spec":{"#, r#""spec":{"policy":true,"#, 1));
-        // Nobody may call either, and the caller called.
+        // Deny all ingress to both pods. The downloads of `caller` must continue, because it is their client.
         apply(&lab, &format!("{}---\n{}", only_from("caller", &[]), only_from("shut", &[])));
         for (number, download) in allowed.iter_mut().enumerate() {
             assert!(download.goes_on(), "{attachment}: download {number} ended");
@@ -73,7 +73,7 @@ fn a_download_of_before_policy_is_judged_by_who_called() {
             for (number, download) in refused.iter_mut().enumerate() {
                 scope.spawn(move || {
                     let ends = holds_within(Duration::from_secs(5), || !download.goes_on());
-                    assert!(ends, "{attachment}: download {number} goes on");
+                    assert!(ends, "{attachment}: download {number} was not cut");
                 });
             }
         });

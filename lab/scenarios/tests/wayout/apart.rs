@@ -1,4 +1,4 @@
-//! Several networks on the same nodes: nothing is forwarded between them.
+//! Tests that several networks on the same nodes are isolated from each other.
 
 use std::net::IpAddr;
 use std::process::Command;
@@ -12,7 +12,7 @@ use crate::harness::{PATIENCE, SHORT, ask, netns, nft_name, node, pods, udp_sour
 const BLUE: &str = "{pools: [{cidr: 10.99.0.0/16}, {cidr: \"fd00:99::/56\"}], vxlan: {vni: 16777215}, \
                     attachment: ATTACHMENT}";
 
-/// What begins the addresses of the networks, and a Service address: of a family.
+/// The address prefixes of the two networks, and a Service address, for one address family.
 struct Ranges {
     red: &'static str,
     blue: &'static str,
@@ -27,12 +27,12 @@ fn ranges(family: Family) -> Ranges {
     Ranges { red, blue, service }
 }
 
-/// Whether an address answers within a second.
+/// Returns true if `to` answers a ping within a second.
 fn pings(lab: &Lab, from: &str, to: IpAddr) -> bool {
     pings_within(lab, from, to, "1")
 }
 
-/// Whether an address that must not answer does so at once.
+/// Returns true if `to` answers a ping within 0.3 s. Used where no answer is expected.
 fn leaks(lab: &Lab, from: &str, to: IpAddr) -> bool {
     pings_within(lab, from, to, "0.3")
 }
@@ -66,7 +66,7 @@ fn networks_are_kept_apart(attachment: &str) {
     let denied = lab.ask("n1", &["denied"]);
     let counted = |row: &serde_json::Value| row["reason"] == "across" && row["packets"].as_u64() > Some(0);
     assert!(denied.as_array().expect("a list").iter().any(counted), "{denied}");
-    // Without the rules it would pass: the test can tell.
+    // Control: without the isolation rules, the traffic passes.
     lab.lab(&["fault", "add", "kill", "n1"]).ok();
     node(&lab, "n1", "nft flush chain inet tartan across");
     for family in Family::ALL {
@@ -81,7 +81,7 @@ fn networks_are_kept_apart(attachment: &str) {
         let (_, address) = of(&lab, family, "default/blue1");
         assert_eq!(ask(&netns(&lab, RED), address, SHORT), None);
     }
-    // With one network left nobody pays for it.
+    // When only one network is left, the isolation rules are removed.
     for number in 1..=3 {
         lab.lab(&["pod", "rm", &format!("blue{number}")]).ok();
     }
@@ -91,10 +91,10 @@ fn networks_are_kept_apart(attachment: &str) {
     });
 }
 
-/// A pod of the first network.
+/// A pod in the default network.
 const RED: &str = "default/p1";
 
-/// A pod's name, and its address of a family.
+/// Returns a pod's name and its address in the given family.
 fn of(lab: &Lab, family: Family, name: &str) -> (String, IpAddr) {
     let pods = pods(lab, family);
     let (name, _, address) = pods.iter().find(|(pod, ..)| pod == name).expect("the pod");
@@ -104,7 +104,7 @@ fn of(lab: &Lab, family: Family, name: &str) -> (String, IpAddr) {
 fn nothing_passes(lab: &Lab, family: Family) {
     let pods = pods(lab, family);
     let is_blue = |name: &str| name.contains("blue");
-    // All at once: each waits for what must not come.
+    // Test all pairs in parallel, because each one waits for a timeout.
     thread::scope(|scope| {
         for (from, _, _) in &pods {
             for (to, on, address) in pods.iter().filter(|(to, ..)| is_blue(to) != is_blue(from)) {
@@ -115,7 +115,8 @@ fn nothing_passes(lab: &Lab, family: Family) {
             }
         }
     });
-    // One pair by each way and protocol, and the addresses that nodes have in the other network.
+    // Test TCP and ICMP in both directions, within a node and between nodes. Also test the nodes' own addresses in the other
+    // network.
     let ranges = ranges(family);
     let (_, red) = of(lab, family, RED);
     for (blue, on) in [("default/blue1", "n1"), ("default/blue2", "n2")] {
@@ -131,7 +132,7 @@ fn nothing_passes(lab: &Lab, family: Family) {
             }
         });
     }
-    // Nor is there a way through a Service address that somebody translates.
+    // A Service address that another program translates must not bypass the isolation either.
     let (table, service, (_, blue)) = (nft_name(family), ranges.service, of(lab, family, "default/blue1"));
     let chain = "{ type nat hook prerouting priority -100; policy accept; }";
     node(lab, "n1", &format!("nft add table {table} services"));
@@ -140,11 +141,12 @@ fn nothing_passes(lab: &Lab, family: Family) {
     node(lab, "n1", &format!("nft add rule {table} services prerouting {rule}"));
     assert_eq!(ask(&netns(lab, RED), service, SHORT), None);
     let own = own_addresses(lab, "n1", ranges.red);
-    // On the pod's link the kernel answers for an IPv6 address of that link only (net/ipv6/ndisc.c, `ndisc_recv_ns`).
-    assert!(own.iter().any(|own| pings(lab, RED, *own)), "its own network's are there: {own:?}");
+    // One answer is enough: for IPv6, the kernel answers neighbor solicitations only for addresses of the receiving link
+    // (net/ipv6/ndisc.c, `ndisc_recv_ns`).
+    assert!(own.iter().any(|own| pings(lab, RED, *own)), "the pod must reach a node address in its own network: {own:?}");
 }
 
-/// The addresses that a node has of a range.
+/// Returns the node's addresses that start with the prefix `range`.
 fn own_addresses(lab: &Lab, on: &str, range: &str) -> Vec<IpAddr> {
     let text = node(lab, on, "ip -o addr show");
     let words = text.split_whitespace().filter(|word| word.starts_with(range));

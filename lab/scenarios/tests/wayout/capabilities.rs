@@ -1,4 +1,4 @@
-//! What runtimes ask for beside an address: ports of the node that lead to a pod, and limits of its bandwidth.
+//! Tests the CNI capabilities `portMappings` (host ports) and `bandwidth`.
 
 use std::io::{Write, copy, sink};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -13,7 +13,7 @@ use crate::harness::{PATIENCE, SHORT, accept, netns, node, outside, pods, udp_so
 
 const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-/// ADD with wishes of the runtime: the node's end, and the pod's address.
+/// Runs a CNI ADD with `wishes` as its `runtimeConfig`. Returns the name of the host-side link and the pod's address.
 #[track_caller]
 fn add(container: &Container, wishes: Value) -> (String, IpAddr) {
     let result = container.call_with("ADD", &[("runtimeConfig", wishes)]).ok().json();
@@ -28,7 +28,8 @@ fn port(from: u16, protocol: &str, to: u16) -> Value {
     json!({"portMappings": [{"hostPort": from, "containerPort": to, "protocol": protocol, "hostIP": ""}]})
 }
 
-/// As whom somebody meets a server by way of an address; None if he does not.
+/// Connects from the namespace `from` to `to`. Returns the client address that `server` sees, or `None` if the connection
+/// fails.
 fn caller(server: &TcpListener, from: &Path, to: SocketAddr) -> Option<IpAddr> {
     let stream = inside(from, || TcpStream::connect_timeout(&to, PATIENCE)).ok()?;
     let caller = accept(server);
@@ -42,7 +43,7 @@ fn ports_lead_to_a_pod(family: Family, attachment: &str) {
     let container = Container::make(&lab, "n1", 1);
     let (_, own) = add(&container, port(8080, "tcp", 80));
     let server = inside(&container.netns(), || TcpListener::bind(("::", 80))).expect("to listen");
-    server.set_nonblocking(true).expect("a socket that does not wait");
+    server.set_nonblocking(true).expect("a nonblocking socket");
     let [n1, n2] = ["n1", "n2"].map(|name| Place::node(&lab, name));
     let pods = pods(&lab, family);
     let pod = |on: &str| pods.iter().find(|(_, node, _)| node == on).expect("a pod");
@@ -72,7 +73,7 @@ fn ports_lead_to_a_pod(family: Family, attachment: &str) {
     if family == Family::Ipv4 {
         what_listens_at_localhost_is_not_reached(&lab, &container, &n1);
     }
-    // Nobody carries out the DEL before the next agent.
+    // The agent is down, so the next agent completes this DEL.
     container.del();
     lab.lab(&["fault", "clear"]).ok();
     lab.wait_until_healthy(&["n1"]);
@@ -81,7 +82,8 @@ fn ports_lead_to_a_pod(family: Family, attachment: &str) {
     assert_eq!(caller(&server, &callers[0].0, published), None);
 }
 
-/// The node takes answers for 127.0.0.1 from the pod, but nothing else. Nobody puts the rules back meanwhile.
+/// Asserts that a pod cannot reach sockets on the node's 127.0.0.1. The node must accept only replies to that address. The
+/// agent must be down, so that it does not restore the rule that this function flushes.
 fn what_listens_at_localhost_is_not_reached(lab: &Lab, container: &Container, n1: &Place) {
     container.ip("link set lo down");
     let default = container.ip("route show default");
@@ -89,7 +91,7 @@ fn what_listens_at_localhost_is_not_reached(lab: &Lab, container: &Container, n1
     let met = || udp_source(&container.netns(), &n1.netns, LOCALHOST, SHORT);
     assert_eq!(met(), None);
     node(lab, "n1", "nft flush chain inet tartan loopback");
-    assert!(met().is_some(), "the test can tell");
+    assert!(met().is_some(), "control: the packet must arrive without the rule");
 }
 
 #[test]
@@ -112,7 +114,8 @@ fn ipv6_ports_of_a_node_lead_to_a_routed_pod() {
     ports_lead_to_a_pod(Family::Ipv6, "routed");
 }
 
-/// A client that never pauses, as a DNS server's, is a connection to the kernel that does not end.
+/// A UDP client that sends continuously, such as a DNS client, keeps its conntrack entry alive forever. Its packets must still
+/// reach the next pod that publishes the port.
 #[test]
 fn datagrams_that_do_not_pause_go_to_the_next_pod_with_the_port() {
     let lab = Lab::up("t-ports", &["--nodes", "1", "--pods", "0"]);
@@ -124,7 +127,7 @@ fn datagrams_that_do_not_pause_go_to_the_next_pod_with_the_port() {
         add(&container, port(8053, "udp", 53));
         let server = inside(&container.netns(), || UdpSocket::bind("0.0.0.0:53")).expect("a socket");
         server.set_read_timeout(Some(Duration::from_millis(5))).expect("a timeout");
-        wait_until("it hears the client", PATIENCE, || {
+        wait_until("the pod receives the client's datagram", PATIENCE, || {
             client.send_to(b"x", to).expect("to send");
             server.recv(&mut [0; 8]).is_ok()
         });
@@ -132,14 +135,14 @@ fn datagrams_that_do_not_pause_go_to_the_next_pod_with_the_port() {
     }
 }
 
-/// How long a transfer takes from its first byte on.
+/// Sends `bytes` bytes over TCP, and returns the time taken, excluding the handshake.
 fn transfer(from: &Path, at: &Path, to: IpAddr, bytes: usize) -> Duration {
     let listener = inside(at, || TcpListener::bind((to, 0))).expect("to listen");
     let address = listener.local_addr().expect("an address");
     let mut sender = inside(from, || TcpStream::connect_timeout(&address, PATIENCE)).expect("to connect");
-    let mut receiver = listener.accept().expect("a caller").0;
+    let mut receiver = listener.accept().expect("a client").0;
     std::thread::scope(|scope| {
-        // Before the other thread begins: this one may have to wait for a processor.
+        // Start the clock before spawning the sender, because this thread may not be scheduled again immediately.
         let start = Instant::now();
         scope.spawn(move || sender.write_all(&vec![0; bytes]).expect("to send"));
         assert_eq!(copy(&mut receiver, &mut sink()).expect("to receive"), bytes as u64);
@@ -152,20 +155,20 @@ fn bandwidth_is_limited(attachment: &str) {
     let lab = Lab::up("t-bandwidth", &["--nodes", "1", "--pods", "1", "--set", &set]);
     let (peer, peers) = (lab.netns("default_p1"), lab.addresses("default/p1"));
     let container = Container::make(&lab, "n1", 1);
-    // As Kubernetes' runtimes ask: a burst of 2^32-1 says nothing.
+    // Kubernetes runtimes pass a burst of 2^32-1 to mean "not set".
     let limits = json!({"ingressRate": 8_000_000, "ingressBurst": 800_000, "egressRate": 16_000_000,
         "egressBurst": u32::MAX});
     let (link, own) = add(&container, json!({"bandwidth": limits}));
     let between = |least, most| Duration::from_millis(least)..Duration::from_millis(most);
     let assert_limited = || {
-        // What passes at once is not waited for: 100 kB in, and 200 kB out.
+        // The initial burst is not delayed: 100 kB inbound and 200 kB outbound.
         let into = transfer(&peer, &container.netns(), own, 900_000);
         assert!(between(750, 8000).contains(&into), "into the pod: {into:?}");
         let out = transfer(&container.netns(), &peer, peers[0], 1_200_000);
         assert!(between(450, 8000).contains(&out), "out of the pod: {out:?}");
     };
     assert_limited();
-    // Another pod of the node has none: by either limit this would take 5.9 s at least.
+    // Another pod on the node is not limited. With either limit, this transfer would take at least 5.9 s.
     let free = transfer(&lab.netns("n1"), &peer, peers[0], 12_000_000);
     assert!(free < Duration::from_secs(4), "{free:?}");
     node(&lab, "n1", &format!("tc qdisc del dev {link} root"));

@@ -1,4 +1,4 @@
-//! Beside Docker, whose table drops forwarded packets, pods reach each other and the outside.
+//! Tests that pods reach each other and external hosts when Docker's iptables rules drop forwarded packets.
 
 use std::time::Duration;
 
@@ -7,14 +7,14 @@ use tartan_scenarios::Lab;
 
 use crate::harness::{netns, node, outside, pods, tcp_source};
 
-/// How long the agents may take to see Docker's chains and to answer them.
+/// Time limit for the agents to detect Docker's chains and add their own rules.
 const SEEN: Duration = Duration::from_secs(30);
 
-/// What dockerd does with iptables when it starts, as far as it concerns pods.
+/// The iptables commands that dockerd runs at startup and that affect pods.
 const AS_DOCKER: [&str; 4] =
     ["-P FORWARD DROP", "-N DOCKER-USER", "-A DOCKER-USER -j RETURN", "-I FORWARD -j DOCKER-USER"];
 
-/// dockerd also has bridged frames pass its table.
+/// dockerd also makes bridged frames pass through iptables.
 const SYSCTLS: &str = "sysctl -qw net.bridge.bridge-nf-call-iptables=1 net.bridge.bridge-nf-call-ip6tables=1";
 
 #[test]
@@ -50,7 +50,7 @@ fn pods_pass_dockers_drop(attachment: &str) {
     let met = tcp_source(&netns(&lab, &pod), 0, &lab.netns("outside"), outside(Family::Ipv4));
     assert!(met.is_some(), "{pod} does not reach the outside");
     lab.wait_until_healthy(&["n1", "n2"]);
-    // The mark is the agent's and nobody else's.
+    // The packet mark is internal to Tartan, so packets must not leave the node with it.
     let marked = node(&lab, "n1", "nft list chain inet probe out");
     assert!(marked.contains("packets 0 "), "packets leave with the mark: {marked}");
 }

@@ -1,4 +1,5 @@
-//! Rules of others that drop what is forwarded: told with the words that a person needs, and only as long as they do.
+//! Tests how the agent reports other programs' firewall rules that drop forwarded packets. The report must include a working
+//! fix, and must disappear once the packets pass.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -9,20 +10,21 @@ use tartan_scenarios::{Lab, wait_until};
 use crate::harness::{PATIENCE, SHORT, ask, netns, node, pods};
 
 fn reasons(lab: &Lab) -> Vec<String> {
-    // The answer is no while there are reasons, so the exit code is 1.
+    // `tartan status` exits with code 1 while it lists reasons for being unhealthy.
     let status = lab.status("n1");
     let reasons = status["reasons"].as_array().expect("a list").clone();
     assert_eq!(status["healthy"], reasons.is_empty());
     reasons.iter().map(|reason| reason.as_str().expect("text").to_owned()).collect()
 }
 
-/// Does what a reason says is to be done.
+/// Runs the commands that a status reason recommends.
 fn follow(lab: &Lab, reason: &str) {
     let (_, advice) = reason.rsplit_once("to allow it, run: ").expect("advice");
     advice.split("; ").for_each(|command| drop(node(lab, "n1", command)));
 }
 
-/// A chain that drops by its policy, and one that drops by its last rule.
+/// Commands that create a forward chain: one with policy `drop`, and one with policy `accept` to which the test adds a final
+/// reject rule.
 const BY_NFT: [&[&str]; 2] = [
     &[
         "nft",
@@ -74,9 +76,9 @@ fn drops_and_is_told(lab: &Lab, chain: &str) {
     let blames_firewall = || explain_blames_firewall(lab, &of("n1").0, to);
     assert!(blames_firewall());
     follow(lab, &told[0]);
-    assert!(!blames_firewall(), "after what was advised");
+    assert!(!blames_firewall(), "after the recommended fix");
     assert_eq!(reasons(lab), Vec::<String>::new());
-    assert!(ask(&from, to, PATIENCE).is_some(), "after what was advised");
+    assert!(ask(&from, to, PATIENCE).is_some(), "after the recommended fix");
 }
 
 #[test]
@@ -84,12 +86,12 @@ fn chains_that_drop_are_told_with_what_to_do_until_they_let_pods_pass() {
     let lab = Lab::up("t-foreign", &["--nodes", "2", "--pods", "1"]);
     let n1 = |words: &str| node(&lab, "n1", words);
     assert_eq!(reasons(&lab), Vec::<String>::new());
-    // As docker has it.
+    // Set the policy that Docker sets.
     n1("iptables-nft -P FORWARD DROP");
     drops_and_is_told(&lab, "chain FORWARD of table ip filter");
     n1("iptables-nft -F FORWARD");
-    assert_eq!(reasons(&lab).len(), 1, "told again");
-    // With docker's chain for people's rules the agent helps itself, unless people forbid it.
+    assert_eq!(reasons(&lab).len(), 1, "the chain must be reported again");
+    // If the chain DOCKER-USER exists, the agent adds its own accept rule, but does not override a user's drop rule.
     n1("iptables-nft -N DOCKER-USER");
     n1("iptables-nft -A FORWARD -j DOCKER-USER");
     wait_until("the agent's rule is there", PATIENCE, || reasons(&lab).is_empty());
@@ -98,7 +100,7 @@ fn chains_that_drop_are_told_with_what_to_do_until_they_let_pods_pass() {
     n1("iptables-nft -F DOCKER-USER");
     wait_until("the agent's rule is back", PATIENCE, || reasons(&lab).is_empty());
     n1("iptables-nft -P FORWARD ACCEPT");
-    // By policy, and by a last rule, as firewalld has it.
+    // Drop packets with the chain's policy, and then with a final rule, as firewalld does.
     for (number, chain) in BY_NFT.into_iter().enumerate() {
         n1("nft add table inet theirs");
         lab.on_node("n1", chain);
@@ -112,7 +114,7 @@ fn chains_that_drop_are_told_with_what_to_do_until_they_let_pods_pass() {
         n1("nft delete table inet theirs");
         assert_eq!(reasons(&lab), Vec::<String>::new());
     }
-    // What lets our interfaces pass, or looks at sets that may be about pods, is not blamed.
+    // A chain is not reported if it accepts Tartan's interfaces, or uses a set that may contain pod addresses.
     for accept in ["iifname \"tartan*\" accept", "ip saddr { 10.244.0.0/17, 10.244.128.0/17 } accept"] {
         n1("nft add table inet theirs");
         lab.on_node("n1", BY_NFT[0]);
@@ -122,7 +124,7 @@ fn chains_that_drop_are_told_with_what_to_do_until_they_let_pods_pass() {
         assert_eq!(reasons(&lab), Vec::<String>::new(), "{accept}");
         n1("nft delete table inet theirs");
     }
-    // Only what leaves is dropped.
+    // Drop only traffic that leaves the cluster.
     n1("nft add table inet theirs");
     lab.on_node("n1", BY_NFT[0]);
     n1("nft add rule inet theirs forward ip daddr 10.244.0.0/16 accept");

@@ -1,4 +1,4 @@
-//! Who meets whom, and as whom.
+//! Helpers that test connectivity and report the source address that the server sees.
 
 use std::io::Read;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -8,12 +8,12 @@ use std::time::Duration;
 use tartan_model::Family;
 use tartan_scenarios::{Lab, inside, wait_until};
 
-/// How long an answer may take that comes.
+/// Timeout for a reply that is expected to arrive.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(3);
-/// How long is waited for what must not come.
+/// Time to wait for a packet that must not arrive.
 pub(crate) const SHORT: Duration = Duration::from_millis(300);
 
-/// The outside host.
+/// Returns the address of the lab's external host.
 pub(crate) fn outside(family: Family) -> IpAddr {
     match family {
         Family::Ipv4 => "192.0.2.2",
@@ -23,7 +23,7 @@ pub(crate) fn outside(family: Family) -> IpAddr {
     .unwrap()
 }
 
-/// A family as `nft` calls it, in tables and headers.
+/// Returns the name that `nft` uses for the family, in table names and header matches.
 pub(crate) fn nft_name(family: Family) -> &'static str {
     match family {
         Family::Ipv4 => "ip",
@@ -31,11 +31,11 @@ pub(crate) fn nft_name(family: Family) -> &'static str {
     }
 }
 
-/// The address that a connection from one namespace to an address of another has there, and its port; None if it does
-/// not come about. `port` is that of the caller, 0 for any.
+/// Connects from the namespace `from` to `to` in the namespace `at`. Returns the source address and port that the server sees,
+/// or `None` if the connection fails. `port` is the client's port, or 0 for any.
 pub(crate) fn tcp_source(from: &Path, port: u16, at: &Path, to: IpAddr) -> Option<SocketAddr> {
     let listener = inside(at, || TcpListener::bind((to, 0))).expect("to listen");
-    listener.set_nonblocking(true).expect("a socket that does not wait");
+    listener.set_nonblocking(true).expect("a nonblocking socket");
     let address = listener.local_addr().expect("an address");
     let stream = inside(from, || connect(address, port, PATIENCE))?;
     let caller = accept(&listener);
@@ -43,27 +43,27 @@ pub(crate) fn tcp_source(from: &Path, port: u16, at: &Path, to: IpAddr) -> Optio
     Some(caller)
 }
 
-/// The same of a single datagram, which needs no way back.
+/// Sends one UDP datagram, and returns the source address that the receiver sees. Needs no return path.
 pub(crate) fn udp_source(from: &Path, at: &Path, to: IpAddr, patience: Duration) -> Option<IpAddr> {
     let receiver = inside(at, || UdpSocket::bind((to, 0))).expect("a socket");
     receiver.set_read_timeout(Some(patience)).expect("a timeout");
     let any: IpAddr = if to.is_ipv4() { [0u8; 4].into() } else { [0u8; 16].into() };
     let sender = inside(from, || UdpSocket::bind((any, 0))).expect("a socket");
-    // What is refused does not arrive.
+    // Ignore errors: a rejected datagram shows up as a receive timeout.
     let _ = sender.send_to(b"x", receiver.local_addr().expect("an address"));
     receiver.recv_from(&mut [0; 8]).ok().map(|(_, caller)| caller.ip())
 }
 
-/// Accepts the caller of a listener that does not wait. The caller knows of the connection first, while the last packet of
-/// the handshake is still on its way.
+/// Accepts a connection on a nonblocking listener, and returns the client's address. It has to poll, because the client's
+/// `connect` returns before the last packet of the handshake arrives.
 #[track_caller]
 pub(crate) fn accept(listener: &TcpListener) -> SocketAddr {
     let mut caller = None;
-    wait_until("the listener has a caller", PATIENCE, || {
+    wait_until("the listener accepts a connection", PATIENCE, || {
         caller = listener.accept().ok().map(|(_, caller)| caller);
         caller.is_some()
     });
-    caller.expect("a caller")
+    caller.expect("a client")
 }
 
 fn connect(to: SocketAddr, port: u16, patience: Duration) -> Option<TcpStream> {
@@ -80,12 +80,12 @@ fn connect(to: SocketAddr, port: u16, patience: Duration) -> Option<TcpStream> {
     Some(TcpStream::from(made))
 }
 
-/// What a responder answers to somebody in a namespace: its name, and the caller's address.
+/// Connects from a namespace to the responder on a pod's port 80. Returns the pod's name and the client address that it saw.
 pub(crate) fn ask(from: &Path, to: IpAddr, patience: Duration) -> Option<(String, IpAddr)> {
     ask_port(from, SocketAddr::new(to, 80), patience)
 }
 
-/// The same by another port, which leads to the responder's.
+/// Like [`ask`], but connects to any port that is forwarded to the responder.
 pub(crate) fn ask_port(from: &Path, to: SocketAddr, patience: Duration) -> Option<(String, IpAddr)> {
     let mut stream = inside(from, || connect(to, 0, patience))?;
     stream.set_read_timeout(Some(patience)).expect("a timeout");
@@ -95,7 +95,7 @@ pub(crate) fn ask_port(from: &Path, to: SocketAddr, patience: Duration) -> Optio
     Some((name.into(), caller.parse().ok()?))
 }
 
-/// The pods of a lab: name, node, address of a family.
+/// Returns the name, node and address in `family` of each pod in the lab.
 pub(crate) fn pods(lab: &Lab, family: Family) -> Vec<(String, String, IpAddr)> {
     let status = lab.lab(&["status", "-o", "json"]).ok().json();
     let pods = status["pods"].as_array().expect("a list").clone();
@@ -109,12 +109,12 @@ pub(crate) fn pods(lab: &Lab, family: Family) -> Vec<(String, String, IpAddr)> {
     pods.iter().map(row).collect()
 }
 
-/// A pod's namespace.
+/// Returns the path of a pod's network namespace.
 pub(crate) fn netns(lab: &Lab, pod: &str) -> std::path::PathBuf {
     lab.netns(&pod.replace('/', "_"))
 }
 
-/// Runs words on a node, which must succeed.
+/// Runs a space-separated command on a node, and returns its output. Panics if the command fails.
 #[track_caller]
 pub(crate) fn node(lab: &Lab, node: &str, words: &str) -> String {
     lab.on_node(node, &words.split(' ').collect::<Vec<_>>())

@@ -1,5 +1,7 @@
-//! Services by the rules that kube-proxy writes in iptables mode (kubernetes/pkg/proxy/iptables/proxier.go): who meets
-//! whom, and as whom; and policies judge the pod behind a Service, and its real client.
+//! Tests Services with the rules that kube-proxy writes in iptables mode (kubernetes/pkg/proxy/iptables/proxier.go).
+//!
+//! The tests check which backend answers and which source address it sees. They also check that policies apply to the backend
+//! pod and the real client.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -12,30 +14,30 @@ use tartan_scenarios::{Lab, Place};
 
 use crate::harness::{PATIENCE, SHORT, ask_port, outside, pods};
 
-/// The port of all nodes that leads to every pod of a Service.
+/// A NodePort that forwards to all backends of its Service.
 const OPEN: u16 = 30_080;
-/// `externalTrafficPolicy: Local`: it leads to the node's own pods only, and they see the client's address.
+/// A NodePort with `externalTrafficPolicy: Local`. It forwards only to the node's own pods, which see the client's address.
 const LOCAL: u16 = 30_081;
-/// `sessionAffinity: ClientIP`.
+/// A NodePort whose Service has `sessionAffinity: ClientIP`.
 const STICKY: u16 = 30_082;
 const PORTS: [u16; 3] = [OPEN, LOCAL, STICKY];
 
-/// How often is asked where chance picks one of two pods.
+/// Number of requests to send when one of two backends is picked at random.
 const ASKED: usize = 40;
 
-/// A pod's name, and whom it met.
+/// The name of the pod that answered and the client address that it saw, or `None` if no pod answered.
 type Answer = Option<(String, IpAddr)>;
 
 fn by(pod: &str, caller: IpAddr) -> Answer {
     Some((format!("default/{pod}"), caller))
 }
 
-/// All answers to somebody whom chance leads to one pod or another.
+/// Sends `ASKED` requests, and returns the distinct answers.
 fn answers(from: &Path, to: SocketAddr) -> BTreeSet<Answer> {
     (0..ASKED).map(|_| ask_port(from, to, PATIENCE)).collect()
 }
 
-/// The Service that a port of the nodes belongs to.
+/// Returns the cluster IP and port of the Service that has this NodePort.
 fn service(family: Family, port: u16) -> SocketAddr {
     let number = port - OPEN + 1;
     let address = match family {
@@ -45,7 +47,7 @@ fn service(family: Family, port: u16) -> SocketAddr {
     SocketAddr::new(address, 80)
 }
 
-/// The rules of a node, of which one of two pods is its own.
+/// Returns a node's rules in `iptables-restore` format. `own` is the index in `pods` of the node's local backend.
 fn rules(family: Family, pods: [IpAddr; 2], own: usize) -> String {
     let (chains, rules): (Vec<String>, Vec<String>) =
         PORTS.iter().map(|port| rules_of_service(family, *port, pods, own)).unzip();
@@ -73,7 +75,7 @@ fn rules(family: Family, pods: [IpAddr; 2], own: usize) -> String {
     )
 }
 
-/// The names of a Service's chains, and their rules.
+/// Returns the chain declarations and the rules of one Service.
 fn rules_of_service(family: Family, port: u16, pods: [IpAddr; 2], own: usize) -> (String, String) {
     let all = if family == Family::Ipv4 { "10.244.0.0/16" } else { "fd00:10:244::/48" };
     let at = service(family, port).ip();
@@ -118,7 +120,7 @@ fn rules_of_service(family: Family, port: u16, pods: [IpAddr; 2], own: usize) ->
     (chains, rules)
 }
 
-/// Two pods behind the Services, one on each node, and two others.
+/// A lab with two backend pods, one on each node, and two client pods.
 struct Scene {
     lab: Lab,
     family: Family,
@@ -149,12 +151,12 @@ impl Scene {
         self.pods.iter().find(|(other, ..)| *other == name).expect("a pod").2
     }
 
-    /// Both pods, as they meet a client.
+    /// Returns the answers expected from both backends if they see the client's own address.
     fn both(&self, client: &str) -> BTreeSet<Answer> {
         ["a", "b"].map(|pod| by(pod, self.address(client))).into()
     }
 
-    /// What a port of a node answers to the outside host.
+    /// Sends a request from the external host to a NodePort, and returns the answer.
     fn ask_from_outside(&self, node: &str, port: u16, patience: Duration) -> Answer {
         let to = SocketAddr::new(Place::node(&self.lab, node).address, port);
         ask_port(&self.lab.netns("outside"), to, patience)
@@ -169,7 +171,7 @@ fn services_lead_to_pods(scene: &Scene) {
     let sticky = answers(&client, service(scene.family, STICKY));
     assert!(sticky.len() == 1 && sticky.is_subset(&scene.both("client")), "{sticky:?}");
 
-    // A pod that is led to itself meets its node.
+    // When a pod is its own backend (hairpin), the source address is masqueraded.
     let met = answers(&scene.lab.netns("default_a"), service(scene.family, OPEN));
     let names: Vec<&str> = met.iter().flatten().map(|(name, _)| name.as_str()).collect();
     assert_eq!(names, ["default/a", "default/b"], "{met:?}");
@@ -186,7 +188,7 @@ fn ports_of_nodes_lead_to_pods(scene: &Scene) {
     }
 }
 
-/// No policy names the address of a Service or node.
+/// Checks that policies apply to the backend pod and the real client. No policy mentions a Service or node address.
 fn policies_judge_pods_and_clients(scene: &Scene) {
     for pod in ["a", "b"] {
         apply(&scene.lab, &only_from(pod, &["client"]));
@@ -204,7 +206,7 @@ fn policies_judge_pods_and_clients(scene: &Scene) {
     assert_eq!(scene.ask_from_outside("n1", LOCAL, PATIENCE), by("a", stranger));
     assert_eq!(scene.ask_from_outside("n2", LOCAL, SHORT), None);
 
-    // What a client may reach is judged by the pod, too.
+    // Egress policies are also evaluated against the backend pod, not the Service address.
     let only = "egress: [{to: [{podSelector: {matchLabels: {app: a}}}]}]";
     apply(&scene.lab, &policy("client", "Egress", only));
     let mut met = BTreeSet::new();
@@ -217,7 +219,7 @@ fn policies_judge_pods_and_clients(scene: &Scene) {
     assert_eq!(met, BTreeSet::from([None, by("a", scene.address("client"))]));
 }
 
-/// One more policy for the pods of an app.
+/// Returns the YAML of an additional NetworkPolicy for the pods of `app`.
 fn policy(app: &str, direction: &str, rules: &str) -> String {
     format!(
         "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: more-{app}}}\nspec:\n  \
@@ -230,7 +232,7 @@ fn kube_proxys_rules_work(family: Family, attachment: &str) {
     services_lead_to_pods(&scene);
     ports_of_nodes_lead_to_pods(&scene);
     policies_judge_pods_and_clients(&scene);
-    // They drop nothing that anybody has to be told of.
+    // The agents must not report kube-proxy's rules as a firewall that drops pod traffic.
     scene.lab.wait_until_healthy(&["n1", "n2"]);
 }
 

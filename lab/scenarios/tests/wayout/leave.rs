@@ -1,4 +1,4 @@
-//! Traffic that leaves the cluster takes the node's address, and no other does.
+//! Tests that traffic leaving the cluster is masqueraded to the node's address, and that traffic between pods is not.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,7 +9,8 @@ use tartan_scenarios::{Lab, Place, run_command};
 
 use crate::harness::{PATIENCE, ask, netns, node, outside, pods, tcp_source, udp_source};
 
-/// As flannel's A20: pod to outside, pod to pod, node to pod, outside to pod.
+/// Checks the source address of connections from pod to outside, pod to pod, node to pod and outside to pod. This corresponds
+/// to the acceptance test A20 (masquerade).
 fn everybody_meets_everybody(family: Family, attachment: &str) {
     let attachment = format!("attachment={attachment}");
     let of = family.to_string();
@@ -29,11 +30,11 @@ fn everybody_meets_everybody(family: Family, attachment: &str) {
         }
         for node in &nodes {
             let met = tcp_source(&from, 0, &node.netns, node.address).map(|met| met.ip());
-            // Its own node knows it by its own address; the other one answers by the way that it knows.
+            // The pod's own node sees the pod's address. Traffic to another node is masqueraded.
             let own = node.address == place(on).address;
             assert_eq!(met, Some(if own { *address } else { place(on).address }), "{pod} to a node");
         }
-        // A node meets a pod as the one that its routes say, not as somebody else.
+        // A pod sees the source address that the node's routes select, without NAT.
         for (name, place) in ["n1", "n2"].iter().zip(&nodes) {
             let expected = source_by_routes(&lab, name, *address);
             assert_eq!(
@@ -47,18 +48,18 @@ fn everybody_meets_everybody(family: Family, attachment: &str) {
     for (pod, _, address) in &pods {
         assert_eq!(ask(&out, *address, PATIENCE), Some((pod.clone(), outside(family))), "outside to {pod}");
     }
-    // The pods' connections are tracked, and the tunnel's packets that carry them are not.
+    // Conntrack tracks the pods' connections, but not the outer VXLAN packets.
     let after = tracked(&lab);
     let of_tunnel = |line: &&String| line.contains("dport=8472");
     assert!(after.iter().any(|line| line.ends_with("dport=80")), "{after:?}");
-    // Before its peer was known, a node may have had one tracked.
+    // Ignore VXLAN entries that were created before the node knew its peer.
     assert!(after.iter().filter(of_tunnel).all(|line| before.contains(line)), "{after:?}");
 }
 
-/// The connections that a node's kernel tracks, by what they are between.
+/// Returns the source address and the ports of each conntrack entry on `n1`.
 fn tracked(lab: &Lab) -> BTreeSet<String> {
     let known = std::fs::read_to_string(format!("/proc/{}/net/nf_conntrack", lab.agent("n1")));
-    let known = known.expect("a kernel that tells of connections");
+    let known = known.expect("the kernel provides nf_conntrack in /proc");
     let ends = |line: &str| {
         line.split_whitespace()
             .filter(|word| word.contains("src=") || word.contains("port="))
@@ -76,7 +77,7 @@ fn source_by_routes(lab: &Lab, name: &str, to: IpAddr) -> IpAddr {
     words[at + 1].parse().expect("an address")
 }
 
-/// Has the router send what is for pods to their nodes.
+/// Adds routes to the lab's router, so that it forwards each pod block to its node.
 fn routes_to_pods(lab: &Lab, nodes: &[Place]) {
     let rows = lab.ask("n1", &["ipam"]);
     for row in rows.as_array().expect("a list") {
@@ -108,7 +109,7 @@ fn ipv6_routed_pods_leave_with_their_nodes_address() {
     everybody_meets_everybody(Family::Ipv6, "routed");
 }
 
-/// Connections by neighbouring ports leave by ports of which one says nothing of the next.
+/// Connections from consecutive source ports must be masqueraded to unpredictable ports.
 #[test]
 fn ports_are_fully_random() {
     let lab = Lab::up("t-out", &["--nodes", "1", "--pods", "1"]);
@@ -144,22 +145,22 @@ fn without_masquerade_and_where_it_is_exempt_pods_keep_their_address() {
         lab.apply("default", &format!("{{{pool}, {spec}}}")).ok();
         assert_eq!(met(), Some(expected), "{spec}");
     }
-    // Nothing is left that has connections tracked.
+    // No rule is left that would enable connection tracking.
     let ruleset = node(&lab, "n1", "nft list ruleset");
     assert!(!ruleset.contains("type nat") && !ruleset.contains("way_out"), "{ruleset}");
     let plan = lab.ask("n1", &["plan"]);
     assert_eq!(plan["steps"].as_array().map(Vec::len), Some(0), "{plan}");
 }
 
-/// What was flushed while nobody could mend it is back before the agent says that it is ready; what is flushed while it
-/// lives stays, or is back at once.
+/// Rules that are flushed while the agent is stopped are restored before it reports ready. A flush while it runs has no lasting
+/// effect.
 #[test]
 fn what_is_flushed_while_the_agent_is_stopped_is_back_before_it_is_ready() {
     let lab = Lab::up("t-out", &["--nodes", "1", "--pods", "1"]);
     let (from, out) = (lab.netns("default_p1"), lab.netns("outside"));
     let own_node = Place::node(&lab, "n1").address;
     let met = || udp_source(&from, &out, outside(Family::Ipv4), PATIENCE);
-    // The tables are the agent's own: nothing of them goes.
+    // The running agent owns its tables, so the flush does not remove them.
     let before = node(&lab, "n1", "nft list table inet tartan");
     let _ = lab.lab(&["node", "exec", "n1", "--", "nft", "flush", "ruleset"]);
     assert_eq!(met(), Some(own_node));

@@ -1,10 +1,10 @@
-//! The way out of networks, and between them.
+//! Tests of masquerading, host ports, Services, other programs' firewalls and isolation between networks.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 mod apart;

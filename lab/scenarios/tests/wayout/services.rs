@@ -1,4 +1,4 @@
-//! Service addresses that somebody else translates, as kube-proxy does.
+//! Tests Service addresses that another program, such as kube-proxy, translates.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -8,7 +8,8 @@ use tartan_scenarios::{Capture, Lab, holds_within};
 
 use crate::harness::{PATIENCE, SHORT, ask, netns, nft_name, node, pods};
 
-/// The Service addresses: of the pod that asks, of another on its node, and of one on another node.
+/// Returns three Service addresses. Their backends are the client pod itself, a pod on the same node, and a pod on another
+/// node.
 fn services(family: Family) -> [IpAddr; 3] {
     [1, 2, 3].map(|last| match family {
         Family::Ipv4 => [10, 96, 0, last].into(),
@@ -16,11 +17,11 @@ fn services(family: Family) -> [IpAddr; 3] {
     })
 }
 
-/// How addresses are translated.
+/// The tool that installs the NAT rules.
 #[derive(Debug, Clone, Copy)]
 enum By {
     Nft,
-    /// The programs of each family.
+    /// The iptables commands for IPv4 and IPv6.
     Iptables([&'static str; 2]),
 }
 
@@ -28,7 +29,7 @@ const IPTABLES_NFT: By = By::Iptables(["iptables-nft", "ip6tables-nft"]);
 const IPTABLES_LEGACY: By = By::Iptables(["iptables-legacy", "ip6tables-legacy"]);
 
 impl By {
-    /// As kube-proxy: to a pod's address, and where a pod reaches itself from the node's (KUBE-POSTROUTING).
+    /// Installs rules like kube-proxy's: DNAT to the backend pod, and masquerading if a pod reaches itself (KUBE-POSTROUTING).
     fn translate(self, lab: &Lab, family: Family, targets: &[IpAddr; 3]) {
         let pairs = services(family).into_iter().zip(targets);
         match self {
@@ -81,7 +82,8 @@ fn services_work(attachment: &str, by: By) {
 fn services_of_one_family_work(attachment: &str, by: By, family: Family) {
     let (attachment, of) = (format!("attachment={attachment}"), family.to_string());
     let lab = Lab::up("t-services", &["--nodes", "2", "--pods", "2", "--family", &of, "--set", &attachment]);
-    // A distribution may have switched it off for all bridges; ours have a setting of their own.
+    // A distribution may disable bridge netfilter globally. Tartan's bridges must still work, because they enable it per
+    // bridge.
     for setting in ["iptables", "ip6tables"] {
         node(&lab, "n1", &format!("sysctl -qw net.bridge.bridge-nf-call-{setting}=0"));
     }
@@ -97,10 +99,10 @@ fn services_of_one_family_work(attachment: &str, by: By, family: Family) {
         assert_eq!(answer, Some((target.clone(), asks.2)), "{by:?} {family}: a Service of {target}");
     }
     let answer = ask(&from, itself, PATIENCE);
-    let (name, caller) = answer.unwrap_or_else(|| panic!("{by:?} {family}: not itself"));
+    let (name, caller) = answer.unwrap_or_else(|| panic!("{by:?} {family}: the pod cannot reach itself"));
     assert_eq!(name, asks.0);
     assert_ne!(caller, asks.2);
-    // So do they from the node.
+    // The Services also work from the node.
     for (service, (target, ..)) in [(itself, asks), (near_by, beside), (afar, &far)] {
         let answer = ask(&lab.netns("n1"), service, PATIENCE).map(|(name, _)| name);
         assert_eq!(answer.as_ref(), Some(target), "{by:?} {family}: from the node");
@@ -133,25 +135,25 @@ fn services_by_iptables_reach_routed_pods_and_themselves() {
     services_work("routed", IPTABLES_NFT);
 }
 
-/// A frame for one pod may go back to it; one for all must not meet its sender.
+/// In hairpin mode, a unicast frame may return to its sender, but a broadcast or multicast frame must not.
 #[test]
 fn what_a_pod_sends_to_all_does_not_come_back_to_it() {
     let lab = Lab::up("t-services", &["--nodes", "1", "--pods", "2", "--family", "dual"]);
     let hairpin = node(&lab, "n1", "bridge -d link");
     assert_eq!(hairpin.matches("hairpin on").count(), 2, "{hairpin}");
     for family in Family::ALL {
-        assert!(hears(&lab, "p2", nobody(&lab, family, 197), PATIENCE), "others hear it");
-        assert!(!hears(&lab, "p1", nobody(&lab, family, 198), SHORT), "and its sender does not");
+        assert!(hears(&lab, "p2", nobody(&lab, family, 197), PATIENCE), "other pods must receive the broadcast");
+        assert!(!hears(&lab, "p1", nobody(&lab, family, 198), SHORT), "the sender must not receive its own broadcast");
     }
-    // Without the rule it would.
+    // Control: without the rule, the sender receives its own frame.
     lab.lab(&["fault", "add", "kill", "n1"]).ok();
     node(&lab, "n1", "nft flush chain bridge tartan echo");
     for family in Family::ALL {
-        assert!(hears(&lab, "p1", nobody(&lab, family, 199), PATIENCE), "the test can tell");
+        assert!(hears(&lab, "p1", nobody(&lab, family, 199), PATIENCE), "control: the frame must return without the rule");
     }
 }
 
-/// An address on the first pod's link that nobody has.
+/// Returns an unused address in the first pod's subnet.
 fn nobody(lab: &Lab, family: Family, last: u8) -> IpAddr {
     let own = pods(lab, family)[0].2;
     match own {
@@ -166,12 +168,12 @@ fn nobody(lab: &Lab, family: Family, last: u8) -> IpAddr {
     }
 }
 
-/// Whether a pod hears how the first one asks for an address, which it does by a frame for all: broadcast of ARP, or
-/// multicast of neighbor discovery. Whoever asks does so for a second before `patience` begins.
+/// Returns true if `pod` receives the first pod's ARP request or neighbor solicitation for `address`. The first pod pings for
+/// one second before the timeout `patience` starts.
 fn hears(lab: &Lab, pod: &str, address: IpAddr, patience: Duration) -> bool {
     let filter = if address.is_ipv4() { "arp[6:2] == 1" } else { "icmp6 and ip6[40] == 135" };
     let capture = Capture::start(&lab.netns_name(&format!("default_{pod}")), &["-Q", "in", filter]);
-    // Nobody answers.
+    // The ping fails, because the address is unused.
     lab.lab(&["exec", "p1", "--", "ping", "-c1", "-W1", &address.to_string()]);
     let asked = format!("who has {address}");
     holds_within(patience, || capture.text().replace("who-has", "who has").contains(&asked))

@@ -1,4 +1,4 @@
-//! Carrying out what agents want.
+//! Executes the commands that agents send to the in-memory cluster.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use super::entry::key_of;
 use super::state::{Reachability, State, Write};
 
 impl State {
-    /// Carries out all writes in the order in which they came, as long as the cluster's state can be reached.
+    /// Executes all queued writes in order, if the cluster is reachable.
     pub(super) fn carry_out(&mut self) {
         match self.reachability.clone() {
             Reachability::Silent => return,
@@ -25,7 +25,7 @@ impl State {
         self.list_to_new_agents();
         while let Some((node, write)) = self.writes.pop_front() {
             self.traffic.commands += 1;
-            // Nothing is written in a name that another node has.
+            // Discard the write if the node does not hold its name.
             if self.renew(&node) {
                 self.write(node, write);
             }
@@ -55,7 +55,7 @@ impl State {
                 self.barriers.entry(barrier).or_default().insert(node, ack);
             }
             ClusterCommand::Leave(decision) => self.leave(node, &decision),
-            // This cluster lends no addresses, so nobody asks for one.
+            // The in-memory cluster does not support address borrowing, so agents never send these.
             ClusterCommand::Borrow(_) | ClusterCommand::Lend(..) => {}
         }
     }
@@ -68,7 +68,7 @@ impl State {
         }
     }
 
-    /// The first claim wins; whoever comes later learns whose the block is.
+    /// Claims a block for a node. The first claim wins, and later claimants are sent the block's owner.
     fn claim(&mut self, node: NodeId, claim: Claim) {
         let Claim { network, block } = claim.clone();
         match self.entries().get(&EntryKey::block(&network, block)).cloned() {
@@ -93,7 +93,7 @@ impl State {
     }
 
     fn leave(&mut self, node: NodeId, decision: &LeaveDecision) {
-        // One that the agent gave up waiting for does not begin.
+        // Skip the request if the agent has already timed out waiting for it.
         if decision.decide() {
             let blocks = self.withdraw(&node);
             self.report(&node, ClusterEvent::Left(Ok(blocks)));
@@ -101,7 +101,7 @@ impl State {
         }
     }
 
-    /// Whoever asked to leave is not kept waiting for the end of an outage.
+    /// Fails all queued leave requests, so that their callers do not wait until the outage ends.
     fn refuse_to_leave(&mut self, reason: &str) {
         let is_leave =
             |(_, write): &(NodeId, Write)| matches!(write, Write::Command(ClusterCommand::Leave(_)));
@@ -115,7 +115,7 @@ impl State {
         }
     }
 
-    /// Removes all entries of a node, and gives its name back.
+    /// Removes all entries of a node and releases its name. Returns the released blocks.
     pub(super) fn withdraw(&mut self, node: &NodeId) -> Vec<ReleasedBlock> {
         let blocks = self.blocks_of(node);
         let endpoints =

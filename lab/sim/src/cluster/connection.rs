@@ -1,4 +1,4 @@
-//! The cluster as one agent reaches it.
+//! The [`ClusterBackend`] implementation for the in-memory cluster.
 
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::{Action, LeaveResult};
@@ -90,7 +90,8 @@ impl ClusterBackend for Connection {
         Ok(())
     }
 
-    /// Begins a barrier, and fails until every living agent has answered it: without threads nothing can wait here.
+    /// Starts a barrier, and fails until every live agent has acknowledged it. The simulation has no threads, so this call
+    /// cannot block.
     fn wait_for_all(&self) -> Result<tartand::cluster::Unconfirmed, Failure> {
         self.check_reachable()?;
         let mut state = self.cluster.state();
@@ -102,7 +103,7 @@ impl ClusterBackend for Connection {
             return Ok(tartand::cluster::Unconfirmed::default());
         }
         state.awaited = Some(barrier);
-        Err(failure(FailureCode::NotSettled, &format!("{late} nodes have not everything in the kernel")))
+        Err(failure(FailureCode::NotSettled, &format!("{late} nodes have not applied all changes")))
     }
 
     fn remove_node(&self, node: &str, known: KnownNodes) -> Result<LeaveResult, RemoveNodeError> {

@@ -1,9 +1,9 @@
-//! Entries of the shared state: each is kept as the update that reports it.
+//! Helpers for entries of the shared cluster state. Each entry is stored as the [`Update`] that reports it to agents.
 
 use tartan_decide::Update;
 use tartan_store::{BlockKey, EntryKey};
 
-/// The key of what an update reports; None if that is no entry.
+/// Returns the key of the entry that an update describes, or `None` if the update does not describe an entry.
 pub(super) fn key_of(update: &Update) -> Option<EntryKey> {
     Some(match update {
         Update::Node(id, _) => EntryKey::Node(*id),
@@ -15,7 +15,7 @@ pub(super) fn key_of(update: &Update) -> Option<EntryKey> {
     })
 }
 
-/// The update that an entry is gone.
+/// Returns the update that reports the deletion of an entry.
 pub(super) fn absence(key: &EntryKey) -> Update {
     match key.clone() {
         EntryKey::EgressToNode(name) => Update::EgressToNode(name, None),

@@ -1,9 +1,9 @@
-//! The cluster's shared state in memory, with the time that all agents go by.
+//! An in-memory cluster backend, and the simulated clock that all agents share.
 //!
-//! Agents' commands wait until [`MemoryCluster::carry_out`]; what comes of them is in the agents' inboxes afterwards, in the
-//! same order for each. So agents that tick between two calls act on the same knowledge, as in a real race.
+//! Agents' commands are queued until [`MemoryCluster::carry_out`] runs. The resulting events then reach all agents' inboxes in
+//! the same order. Agents that tick between two calls therefore act on the same information, as in a real race.
 //!
-//! Left out of what the key-value backend does: after a wipe it believes the store again after a minute.
+//! One behavior of the key-value backend is not simulated: it trusts the store again one minute after a wipe.
 
 mod commands;
 mod connection;
@@ -27,19 +27,20 @@ use state::{Reachability, State};
 
 /// How long a node counts as alive after its last renewal.
 const LEASE: Duration = Duration::from_secs(15);
-/// How far the time is ahead of the computer's: whatever a component wants done at `Instant::now()` is due.
+/// Initial offset of the simulated clock from the real one. It ensures that any deadline set to `Instant::now()` is already
+/// due.
 const AHEAD: Duration = Duration::from_secs(3600);
 
-/// A cluster that agents share.
+/// An in-memory cluster backend that several test agents share.
 #[derive(Clone)]
 pub struct MemoryCluster(Arc<Mutex<State>>);
 
-/// How much agents and cluster had to say to each other.
+/// Counts of the messages between the agents and the cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// Events that agents were sent.
+    /// Number of events sent to agents.
     pub events: usize,
-    /// Commands of agents that were carried out.
+    /// Number of agents' commands that were processed.
     pub commands: usize,
 }
 
@@ -54,28 +55,29 @@ impl MemoryCluster {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The time.
+    /// Returns the simulated time.
     pub fn now(&self) -> Instant {
         self.state().now
     }
 
-    /// Lets time pass.
+    /// Advances the simulated time.
     pub fn advance(&self, time: Duration) {
         self.state().now += time;
     }
 
-    /// Connects an agent, which is sent everything once its name is held; `takes_over` takes that from a living node, too.
+    /// Connects an agent. It receives the full state once it holds the lease on its node name. If `takes_over` is true, it
+    /// takes the name even from a live node.
     pub fn connect(&self, identity: &Identity, events: EventSink, takes_over: bool) -> Arc<Connection> {
         self.state().connect(identity, events, takes_over);
         Arc::new(Connection::new(identity.id, self.clone()))
     }
 
-    /// Forgets an agent that was killed. Its name stays taken until its lease is over.
+    /// Disconnects an agent that was killed. Its name stays reserved until its lease expires.
     pub fn disconnect(&self, node: &NodeId) {
         self.state().disconnect(node);
     }
 
-    /// Carries out all commands, and reports what has changed.
+    /// Executes all queued commands, and sends the resulting changes to the agents.
     pub fn carry_out(&self) {
         self.state().carry_out();
     }
@@ -87,57 +89,58 @@ impl MemoryCluster {
         }
     }
 
-    /// Agents that connect from now on wait for the Pod of each interface, as in Kubernetes.
+    /// Makes agents that connect later wait for the Pod object of each interface, as they do in Kubernetes.
     pub fn report_own_pods(&self) {
         self.state().reports_own_pods = true;
     }
 
-    /// Deletes an entry, whoever owns it.
+    /// Deletes an entry, regardless of its owner.
     pub fn delete(&self, key: &EntryKey) {
         self.state().remove(key);
     }
 
-    /// The cluster's state cannot be reached, and agents are told so.
+    /// Makes the cluster unreachable, and notifies the agents.
     pub fn fail(&self, reason: &str) {
         self.state().set_reachability(Reachability::Unavailable(reason.into()));
     }
 
-    /// The cluster's state does not answer; agents are told nothing.
+    /// Makes the cluster stop responding, without notifying the agents.
     pub fn hang(&self) {
         self.state().set_reachability(Reachability::Silent);
     }
 
-    /// The cluster's state can be reached again.
+    /// Makes the cluster reachable again.
     pub fn recover(&self) {
         self.state().set_reachability(Reachability::Available);
     }
 
-    /// Loses everything. Agents learn what the key-value backend tells them then, and it restores blocks and networks.
+    /// Deletes all entries. Agents receive the same events as from the key-value backend, and their blocks and the networks are
+    /// then restored.
     pub fn wipe(&self) {
         self.state().wipe();
     }
 
-    /// Asks all agents to answer once their kernels have everything.
+    /// Starts a barrier, which each agent acknowledges once it has applied all earlier changes to its kernel.
     pub fn begin_barrier(&self) -> BarrierId {
         self.state().begin_barrier()
     }
 
-    /// The answers to a barrier so far.
+    /// Returns the acknowledgments that a barrier has received so far.
     pub fn answers(&self, barrier: &BarrierId) -> BTreeMap<NodeId, BarrierAck> {
         self.state().answers(barrier)
     }
 
-    /// Whether there is an entry.
+    /// Returns true if the entry exists.
     pub fn has(&self, key: &EntryKey) -> bool {
         self.state().entries().contains_key(key)
     }
 
-    /// The blocks of a node, whatever their networks.
+    /// Returns the blocks that a node owns, in all networks.
     pub fn blocks_of(&self, node: &NodeId) -> Vec<Cidr> {
         self.state().blocks_of(node).into_iter().map(|BlockKey { block, .. }| block).collect()
     }
 
-    /// The interfaces that a node has published.
+    /// Returns the keys of the endpoints that a node has published.
     pub fn endpoints_of(&self, node: &NodeId) -> Vec<AttachmentKey> {
         let state = self.state();
         let keys = state.entries().keys().filter_map(|key| match key {
@@ -147,7 +150,7 @@ impl MemoryCluster {
         keys.collect()
     }
 
-    /// What a node has published of its pods' interfaces.
+    /// Returns the endpoints that a node has published.
     pub fn published_by(&self, node: &NodeId) -> Vec<PublishedEndpoint> {
         let state = self.state();
         let published = state.entries().values().filter_map(|update| match update {
@@ -157,7 +160,7 @@ impl MemoryCluster {
         published.collect()
     }
 
-    /// What was said so far.
+    /// Returns the numbers of events and commands exchanged so far.
     pub fn traffic(&self) -> Traffic {
         self.state().traffic
     }
@@ -167,7 +170,7 @@ impl MemoryCluster {
         self.state().broadcasts
     }
 
-    /// Whether an agent was sent something since this was last asked.
+    /// Returns true if the agent was sent an event since the last call.
     pub(crate) fn take_news(&self, node: &NodeId) -> bool {
         self.state().take_news(node)
     }

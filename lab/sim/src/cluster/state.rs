@@ -1,4 +1,4 @@
-//! What the cluster keeps, and how agents learn of it.
+//! The state of the in-memory cluster, and the delivery of its changes to agents.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
@@ -17,40 +17,40 @@ use tartand::node::Identity;
 use super::entry::{absence, key_of};
 use super::{LEASE, Traffic};
 
-/// Whether the cluster's state can be reached.
+/// Whether agents can reach the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Reachability {
     Available,
     Unavailable(String),
-    /// It neither answers nor refuses.
+    /// The cluster does not respond, and reports no error.
     Silent,
 }
 
-/// Something that an agent's backend writes.
+/// A queued write from an agent.
 #[allow(clippy::large_enum_variant, reason = "most messages are commands")]
 pub(super) enum Write {
     Command(ClusterCommand),
-    /// What the cluster has lost, unless another node was quicker.
+    /// Entries to write back after a wipe. Those that another node has already restored are skipped.
     Restore(Vec<Update>),
 }
 
-/// An agent as the cluster knows it.
+/// The cluster's record of a connected agent.
 struct Listener {
     name: NodeName,
     events: EventSink,
     takes_over: bool,
-    /// It was sent everything, and is sent what changes.
+    /// True if the agent has received the full state and now receives changes.
     is_synced: bool,
     has_news: bool,
-    /// It is out of the cluster: its name is not renewed, and nothing of it is written.
+    /// True if the node has left the cluster. Its lease is not renewed, and its writes are discarded.
     has_left: bool,
-    /// What the cluster has lost since, and nobody has written again.
+    /// Keys of the entries that were lost in a wipe and have not been written again.
     remembered: BTreeSet<EntryKey>,
-    /// How many of these the agent was told of.
+    /// The number of lost entries that was last reported to the agent.
     reported: usize,
 }
 
-/// Who holds a node's name, and until when.
+/// A lease on a node name: its holder and expiry time.
 struct Lease {
     holder: NodeId,
     until: Instant,
@@ -63,11 +63,11 @@ pub(super) struct State {
     pub(super) broadcasts: usize,
     pub(super) degradations: Degradations,
     pub(super) reachability: Reachability,
-    /// Agents are told that they hear of their own Pods only.
+    /// True if the backend tells agents that it reports only their own node's Pods.
     pub(super) reports_own_pods: bool,
     pub(super) writes: VecDeque<(NodeId, Write)>,
     pub(super) barriers: BTreeMap<BarrierId, BTreeMap<NodeId, BarrierAck>>,
-    /// The barrier that [`tartand::cluster::ClusterBackend::wait_for_all`] asks for.
+    /// The pending barrier of [`tartand::cluster::ClusterBackend::wait_for_all`].
     pub(super) awaited: Option<BarrierId>,
     entries: BTreeMap<EntryKey, Update>,
     pub(super) objects: BTreeMap<EntryKey, Object>,
@@ -133,7 +133,7 @@ impl State {
         }
     }
 
-    /// The agents that follow what changes.
+    /// Returns the agents that have received the full state and now receive changes.
     pub(super) fn followers(&self) -> Vec<NodeId> {
         self.agents.iter().filter(|(_, agent)| agent.is_synced).map(|(id, _)| *id).collect()
     }
@@ -145,7 +145,7 @@ impl State {
         }
     }
 
-    /// Writes an entry, unless it is there as it is: the same again would wake every node for nothing.
+    /// Writes an entry and notifies all agents. Does nothing if the entry is unchanged, to avoid waking every node.
     pub(super) fn put(&mut self, update: Update) {
         let Some(key) = key_of(&update) else { return };
         if self.entries.get(&key) == Some(&update) {
@@ -170,7 +170,7 @@ impl State {
     pub(super) fn put_object(&mut self, object: &Object) -> Result<Action, Failure> {
         let invalid = |message: String| Failure { code: FailureCode::Invalid, message };
         let update = Update::from_object(object.clone()).map_err(|error| invalid(error.to_string()))?;
-        let key = key_of(&update).ok_or_else(|| invalid("it is no entry".into()))?;
+        let key = key_of(&update).ok_or_else(|| invalid("the object has no entry key".into()))?;
         let action = match self.objects.insert(key, object.clone()) {
             Some(old) if old == *object => Action::Unchanged,
             Some(_) => Action::Configured,
@@ -191,12 +191,12 @@ impl State {
         }
     }
 
-    /// The nodes whose agents live.
+    /// Returns the nodes that hold an unexpired lease.
     pub(super) fn living(&self) -> BTreeSet<NodeId> {
         self.leases.values().filter(|lease| lease.until > self.now).map(|lease| lease.holder).collect()
     }
 
-    /// Renews the lease on an agent's name, or takes it; returns whether it has it.
+    /// Renews or acquires the lease on an agent's node name. Returns true if the agent holds the lease.
     pub(super) fn renew(&mut self, node: &NodeId) -> bool {
         let Some(agent) = self.agents.get_mut(node) else { return false };
         if agent.has_left {
@@ -223,7 +223,7 @@ impl State {
         }
     }
 
-    /// Sends agents everything that are new and have their names.
+    /// Sends the full state to each new agent that can acquire its node name.
     pub(super) fn list_to_new_agents(&mut self) {
         let new = self.agents.iter().filter(|(_, agent)| !agent.is_synced).map(|(id, _)| *id);
         for node in new.collect::<Vec<_>>() {
@@ -240,7 +240,7 @@ impl State {
         }
     }
 
-    /// What follows the entries of a listing.
+    /// Sends the events that end a full listing of the state.
     fn report_listed(&mut self, node: &NodeId, remembered: Option<String>, lost: Vec<OwnEntry>) {
         self.report(node, ClusterEvent::Available);
         self.report(node, ClusterEvent::LostEntries(remembered));
@@ -275,7 +275,7 @@ impl State {
         }
     }
 
-    /// Tells agents how much of what the cluster has lost is still missing, where that has changed.
+    /// Reports the number of lost entries that are still missing to each agent for which it has changed.
     pub(super) fn report_remembered(&mut self) {
         for node in self.followers() {
             let Some(agent) = self.agents.get_mut(&node) else { continue };

@@ -1,4 +1,4 @@
-//! The kernel as an agent opens it.
+//! The agent's handle to the simulated kernel.
 
 use std::cell::RefCell;
 use std::cmp::Reverse;
@@ -26,13 +26,13 @@ use tartand::kernel::NodeKernel;
 
 use super::machine::Machine;
 
-/// An open kernel: that of a node, or that of a pod's network namespace.
+/// A handle to the simulated kernel, for the node's network namespace or for a pod's.
 pub struct FakeKernel {
     machine: Rc<RefCell<Machine>>,
     netns: NetnsId,
-    /// The interface that is ours in a pod's network namespace; None on the node, where all rows are.
+    /// The interface that Tartan manages in a pod's namespace. `None` for the node's namespace, where Tartan manages all rows.
     interface: Option<IfName>,
-    /// What was read or reported so far, and the machine's version then.
+    /// The state that was last reported to the agent. `version` is the machine's version at that time.
     reported: KernelState,
     version: u64,
     adopted: BTreeMap<NetnsToken, OwnedFd>,
@@ -57,7 +57,7 @@ impl FakeKernel {
         }
     }
 
-    /// What is there; in a pod only one interface is ours.
+    /// Returns the namespace's state. In a pod, all links except the managed interface appear as foreign links.
     fn state(&self) -> KernelState {
         let mut state = self.machine.borrow().state(&self.netns).cloned().unwrap_or_default();
         if let Some(interface) = &self.interface {
@@ -83,7 +83,7 @@ impl FakeKernel {
         if is_readable { Ok(()) } else { Err(KernelError::DumpInterrupted) }
     }
 
-    /// The machine's version, which the agent has seen from now on.
+    /// Returns the machine's current version. The node's handle also records it as received by the agent.
     fn receive(&mut self) -> u64 {
         let mut machine = self.machine.borrow_mut();
         if self.interface.is_none() {
@@ -97,11 +97,12 @@ fn name_of(row: &Row) -> Option<&IfName> {
     if let Row::Link(link) = row { Some(&link.name) } else { None }
 }
 
-/// The notifications about the way from one state to another.
+/// Returns the notifications that the kernel would send for the change from `before` to `now`.
 fn notifications(before: &KernelState, now: &KernelState) -> KernelEvents {
     let differing = before.rows.missing_from(&now.rows).map(Row::key);
     let gone: Vec<Key> = differing.filter(|key| now.rows.get(key).is_none()).collect();
-    // The kernel does not report routes that go with an address; those that go with a link are known from that.
+    // The kernel sends no notification for routes that are deleted along with an address. For routes deleted along with a link,
+    // the link's notification is enough.
     let routes_stale = gone.iter().any(|key| matches!(key, Key::Address(..)));
     let reported = gone.into_iter().filter(|key| !(routes_stale && matches!(key, Key::Route(..))));
     let links = before.foreign.keys().filter(|link| !now.foreign.contains_key(*link));
@@ -173,12 +174,12 @@ impl Dataplane for FakeKernel {
 impl NodeKernel for FakeKernel {
     type Pod = FakeKernel;
 
-    /// Tests tick without waiting.
+    /// Returns no descriptors, because tests call `tick` directly instead of polling.
     fn event_fds(&self) -> Vec<BorrowedFd<'_>> {
         Vec::new()
     }
 
-    /// There is one link to the other nodes, whatever the configuration asks for.
+    /// Returns the machine's only uplink, regardless of the configuration.
     fn uplink(
         &mut self,
         _: &UplinkChoice,
@@ -189,7 +190,7 @@ impl NodeKernel for FakeKernel {
         Ok(self.machine.borrow().uplink.clone())
     }
 
-    /// There is no other link.
+    /// Returns no links, because the simulated machine has only its uplink.
     fn router_links(&mut self, _: &[IpAddr]) -> Result<Vec<RouterLink>, KernelError> {
         Ok(Vec::new())
     }
@@ -250,7 +251,7 @@ impl NodeKernel for FakeKernel {
         }))
     }
 
-    /// Nobody connects to a socket made of data: another descriptor stands for it.
+    /// Returns a placeholder descriptor, because nothing connects to a simulated socket.
     fn listen_in(&self, netns: BorrowedFd<'_>, _: &str) -> io::Result<UnixListener> {
         let id = netns::id(netns).map_err(io::Error::other)?;
         if self.machine.borrow().taken_sockets.contains(&id) {
@@ -270,13 +271,13 @@ impl NodeKernel for FakeKernel {
         Ok(default.collect())
     }
 
-    /// Nobody listens on a bridge made of data.
+    /// Does nothing, because simulated bridges carry no packets.
     fn announce(&mut self, _: &IfName, _: Mac, _: &[IpAddr]) {}
 
-    /// Its links have no neighbor tables.
+    /// Does nothing, because simulated links have no neighbors to notify.
     fn announce_own(&mut self, _: &IfName, _: &[InterfaceAddress]) {}
 
-    /// Links made of data have no carrier.
+    /// Does nothing, because simulated links have no carrier state.
     fn sync_carrier(&mut self, _: &[&IfName]) {}
 
     fn tcp_connections(&self, _: BorrowedFd<'_>) -> Result<Vec<TcpConnection>, KernelError> {
@@ -307,7 +308,7 @@ impl NodeKernel for FakeKernel {
         Err(KernelError::Socket(io::ErrorKind::Unsupported.into()))
     }
 
-    /// The longest of our own routes: there are no others.
+    /// Returns the longest-prefix match among Tartan's routes. The simulation has no other routes.
     fn route_to(&mut self, address: IpAddr) -> Option<RouteMatch> {
         let state = self.state();
         let routes = state.rows.iter().filter_map(|row| match row {

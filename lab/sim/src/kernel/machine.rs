@@ -1,4 +1,4 @@
-//! The network namespaces of a machine, and the virtual Ethernet links between them.
+//! The network namespaces of a simulated machine, and the veth pairs between them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::resume_unwind;
@@ -10,17 +10,17 @@ use tartan_model::{IfName, NoUplink, Uplink};
 /// `EPERM` (errno(3)).
 const NOT_PERMITTED: i32 = 1;
 
-/// An agent was killed: what its thread unwinds with.
+/// The panic payload that unwinds a tick to simulate the agent being killed.
 pub(crate) struct AgentDied;
 
-/// Which network namespaces a fault is about.
+/// The network namespaces that an injected fault applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Place {
     Node,
     Pod,
 }
 
-/// One end of a virtual Ethernet link.
+/// One end of a veth pair.
 type End = (NetnsId, IfName);
 
 pub(super) struct Machine {
@@ -28,19 +28,19 @@ pub(super) struct Machine {
     pub(super) own: NetnsId,
     namespaces: BTreeMap<NetnsId, KernelState>,
     veths: Vec<[End; 2]>,
-    /// Ends of virtual Ethernet links on the node that are to be moved into a pod. The agent sees links of others.
+    /// Veth ends that are in the node's namespace and wait to be moved into a pod. The agent sees them as foreign links.
     outside: BTreeMap<IfName, Link>,
     pub(super) uplink: Result<Uplink, NoUplink>,
     pub(super) underlay_changed: bool,
     pub(super) refused: BTreeSet<(Place, &'static str)>,
     pub(super) is_readable: bool,
     pub(super) are_events_lost: bool,
-    /// Network namespaces in which another process has the socket that is asked for.
+    /// Network namespaces in which another process has already bound the socket that the agent listens on.
     pub(super) taken_sockets: BTreeSet<NetnsId>,
-    /// The module `br_netfilter` is not loaded.
+    /// True if the module `br_netfilter` is not loaded.
     pub(super) lacks_bridge_filter: bool,
     pub(super) kills_at: Option<&'static str>,
-    /// Grows with each change; and what it was when the agent last received notifications.
+    /// A counter that increases with each change. `received` is its value when the agent last received notifications.
     pub(super) version: u64,
     pub(super) received: u64,
 }
@@ -85,7 +85,7 @@ impl Machine {
         self.version != self.received || self.underlay_changed || self.are_events_lost
     }
 
-    /// Adds a link to the node's own network namespace that the agent's kernel driver did not make.
+    /// Adds a link to the node's namespace, bypassing the agent's kernel driver.
     pub(super) fn add_link(&mut self, link: Link) {
         self.version += 1;
         if let Some(own) = self.namespaces.get_mut(&self.own) {
@@ -93,12 +93,12 @@ impl Machine {
         }
     }
 
-    /// Removes a row, whoever made it.
+    /// Removes a row (kernel object), regardless of who created it.
     pub(super) fn remove(&mut self, netns: &NetnsId, key: &Key) {
         let Some(state) = self.namespaces.get_mut(netns) else { return };
         if let Some(row) = state.rows.get(key).cloned() {
             self.version += 1;
-            state.apply_step(&Step::Remove { row }).expect("whatever is there can be removed");
+            state.apply_step(&Step::Remove { row }).expect("an existing row can be removed");
         }
         if let Key::Link(link) = key
             && *netns == self.own
@@ -112,7 +112,7 @@ impl Machine {
 
     /// Moves a link from the node into a pod's network namespace, and sets it up there.
     pub(super) fn move_link(&mut self, link: &IfName, netns: NetnsId, name: &IfName) {
-        let moved = self.outside.remove(link).expect("it is there to be moved");
+        let moved = self.outside.remove(link).expect("the link to move exists");
         self.version += 1;
         if let Some(own) = self.namespaces.get_mut(&self.own) {
             own.foreign.remove(link);
@@ -125,7 +125,7 @@ impl Machine {
         }
     }
 
-    /// Takes a step of the agent. `peer` is the namespace that the other end of a new link goes to.
+    /// Applies one step from the agent, or injects a configured fault. `peer` is the namespace for the other end of a new veth.
     pub(super) fn step(
         &mut self,
         netns: &NetnsId,
@@ -153,7 +153,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Makes both ends or none.
+    /// Creates a veth pair. On failure, neither end is created.
     fn create_veth(&mut self, netns: &NetnsId, link: &Link, pod: NetnsId) -> Result<(), StepError> {
         let peer = link.peer.as_ref().ok_or(StepError::NoNamespace)?;
         let inside = self.namespaces.get(&pod).ok_or(StepError::NoNamespace)?;
@@ -187,7 +187,7 @@ impl Machine {
         Ok(())
     }
 
-    /// The ends of a virtual Ethernet link go together (drivers/net/veth.c, `veth_dellink`).
+    /// Removes each veth end whose peer is gone, as Linux does (drivers/net/veth.c, `veth_dellink`).
     fn remove_single_ends(&mut self) {
         let is_there =
             |(netns, link): &End| self.namespaces.get(netns).is_some_and(|state| has_link(state, link));

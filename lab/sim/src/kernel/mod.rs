@@ -1,4 +1,4 @@
-//! A node's kernel made of data, with the network namespaces of its pods, and the faults that tests ask for.
+//! An in-memory simulation of a node's kernel, including its pods' network namespaces, with fault injection.
 
 mod handle;
 mod machine;
@@ -19,19 +19,20 @@ use machine::{Machine, Place};
 
 /// The name of the link to the other nodes.
 const UPLINK: &str = "eth0";
-/// The file of the node's own network namespace.
+/// Name of the file that represents the node's own network namespace.
 const OWN: &str = "node";
 
-/// A node's kernel as a test sees it. It outlives the node's agent.
+/// The test's handle to a node's simulated kernel. It outlives the node's agent.
 #[derive(Clone)]
 pub struct FakeNode {
     machine: Rc<RefCell<Machine>>,
-    /// Where the files of pods' network namespaces are.
+    /// Directory of the files that represent network namespaces.
     folder: Rc<Path>,
 }
 
 impl FakeNode {
-    /// A kernel with an uplink of this address, and nothing of ours. Network namespaces become files of the folder.
+    /// Creates a kernel that has an uplink with `address` and no Tartan objects. Files in `folder` represent the network
+    /// namespaces.
     pub fn new(folder: &Path, address: InterfaceAddress) -> FakeNode {
         let own = File::create(folder.join(OWN)).expect("the folder can be written");
         let own = netns::id(own.as_fd()).expect("a file has an id");
@@ -53,24 +54,24 @@ impl FakeNode {
         FakeKernel::of_node(self.machine.clone())
     }
 
-    /// Our rows in the node's own network namespace.
+    /// Returns Tartan's rows (kernel objects) in the node's own network namespace.
     pub fn rows(&self) -> Rows {
         let machine = self.machine.borrow();
         machine.state(&machine.own).map(|state| state.rows.clone()).unwrap_or_default()
     }
 
-    /// All rows in a pod's network namespace.
+    /// Returns all rows (kernel objects) in a pod's network namespace.
     pub fn pod_rows(&self, pod: &str) -> Rows {
         let netns = netns::id(self.open_netns(pod).as_fd()).expect("a file has an id");
         self.machine.borrow().state(&netns).map(|state| state.rows.clone()).unwrap_or_default()
     }
 
-    /// The path of a pod's network namespace.
+    /// Returns the path of a pod's network namespace.
     pub fn netns_path(&self, pod: &str) -> PathBuf {
         self.folder.join(format!("{pod}.netns"))
     }
 
-    /// Opens a pod's network namespace, and makes it if there is none.
+    /// Opens a pod's network namespace, creating it if necessary.
     pub fn open_netns(&self, pod: &str) -> OwnedFd {
         let path = self.netns_path(pod);
         if let Ok(file) = File::open(&path) {
@@ -86,7 +87,7 @@ impl FakeNode {
         File::open(self.folder.join(OWN)).expect("it is there").into()
     }
 
-    /// Another program moves a link from the node into a pod's network namespace, and sets it up there.
+    /// Simulates another program moving a link from the node into a pod's network namespace and bringing it up.
     pub fn move_link(&self, link: &IfName, pod: &str, name: &IfName) {
         let id = netns::id(self.open_netns(pod).as_fd()).expect("a file has an id");
         self.machine.borrow_mut().move_link(link, id, name);
@@ -96,30 +97,30 @@ impl FakeNode {
     pub fn delete_netns(&self, pod: &str) {
         let id = netns::id(self.open_netns(pod).as_fd()).expect("a file has an id");
         self.machine.borrow_mut().delete_netns(&id);
-        // A file that stays keeps its inode number from being given to the next one.
+        // Rename the file instead of deleting it, so that a later namespace cannot reuse its inode number.
         let path = self.netns_path(pod);
         fs::rename(&path, path.with_extension(format!("deleted-{}", id.1))).expect("the file is there");
     }
 
-    /// Another program deletes a link on the node.
+    /// Simulates another program deleting a link on the node.
     pub fn delete_link(&self, link: &IfName) {
         self.delete(&Key::Link(link.clone()));
     }
 
-    /// Another program deletes a row on the node, with everything that Linux removes along with it.
+    /// Simulates another program deleting a row (kernel object) on the node, with everything that Linux removes along with it.
     pub fn delete(&self, key: &Key) {
         let mut machine = self.machine.borrow_mut();
         let own = machine.own;
         machine.remove(&own, key);
     }
 
-    /// Another program deletes a row in a pod's network namespace.
+    /// Simulates another program deleting a row (kernel object) in a pod's network namespace.
     pub fn delete_in_pod(&self, pod: &str, row: &Row) {
         let id = netns::id(self.open_netns(pod).as_fd()).expect("a file has an id");
         self.machine.borrow_mut().remove(&id, &row.key());
     }
 
-    /// Another program, or another part of the agent, adds a link on the node.
+    /// Simulates another program, or another part of the agent, adding a link on the node.
     pub fn add_link(&self, link: Link) {
         self.machine.borrow_mut().add_link(link);
     }
@@ -133,7 +134,7 @@ impl FakeNode {
         machine.underlay_changed = true;
     }
 
-    /// Gives the uplink another address.
+    /// Replaces the uplink's address.
     pub fn set_address(&self, address: InterfaceAddress) {
         let mut machine = self.machine.borrow_mut();
         if let Ok(uplink) = &mut machine.uplink {
@@ -153,7 +154,7 @@ impl FakeNode {
         self.machine.borrow_mut().lacks_bridge_filter = true;
     }
 
-    /// Whether another process has the sockets in a pod that the agent wants.
+    /// Sets whether another process has already bound the sockets that the agent listens on in this pod.
     pub fn take_sockets(&self, pod: &str, are_taken: bool) {
         let id = netns::id(self.open_netns(pod).as_fd()).expect("a file has an id");
         let mut machine = self.machine.borrow_mut();
@@ -164,27 +165,27 @@ impl FakeNode {
         }
     }
 
-    /// Refuses all steps on a table ([`tartan_dataplane::TABLES`]) in the node's own network namespace.
+    /// Makes all steps on a table ([`tartan_dataplane::TABLES`]) fail with `EPERM` in the node's own network namespace.
     pub fn refuse(&self, table: &'static str) {
         self.machine.borrow_mut().refused.insert((Place::Node, table));
     }
 
-    /// Refuses all steps on a table in the network namespaces of pods.
+    /// Makes all steps on a table fail with `EPERM` in the network namespaces of pods.
     pub fn refuse_in_pods(&self, table: &'static str) {
         self.machine.borrow_mut().refused.insert((Place::Pod, table));
     }
 
-    /// Refuses nothing any more.
+    /// Clears the faults set by [`FakeNode::refuse`] and [`FakeNode::refuse_in_pods`].
     pub fn accept(&self) {
         self.machine.borrow_mut().refused.clear();
     }
 
-    /// Whether the node's kernel can be read.
+    /// Sets whether reading the node's kernel state succeeds.
     pub fn set_readable(&self, is_readable: bool) {
         self.machine.borrow_mut().is_readable = is_readable;
     }
 
-    /// Loses every notification that the agent has not received yet.
+    /// Drops every notification that the agent has not received yet.
     pub fn lose_notifications(&self) {
         self.machine.borrow_mut().are_events_lost = true;
     }
@@ -194,7 +195,7 @@ impl FakeNode {
         self.machine.borrow_mut().kills_at = Some(table);
     }
 
-    /// Whether the kernel has notifications that the agent has not received.
+    /// Returns true if the kernel has notifications that the agent has not received.
     pub(crate) fn has_events(&self) -> bool {
         self.machine.borrow().has_events()
     }

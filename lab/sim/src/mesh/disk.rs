@@ -1,14 +1,14 @@
-//! A node's disk: what was not written for good is gone after a loss of power.
+//! A node's simulated disk. Writes that have not been made durable are lost in a power failure.
 
 use std::collections::BTreeMap;
 
-/// An entry and its value; None if it is not there.
+/// A key and its value, or `None` if the key is absent.
 type Entry = (String, Option<Vec<u8>>);
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Disk {
     entries: BTreeMap<String, Vec<u8>>,
-    /// What was there before each write that was not for good.
+    /// The previous values of the entries written since the last durable write.
     undo: Vec<Entry>,
 }
 

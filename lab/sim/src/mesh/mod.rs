@@ -1,7 +1,7 @@
-//! The mesh of many nodes, on a network made of data: it loses, delays and repeats messages, and can be divided.
+//! Simulates the gossip mesh of many nodes, on a network that drops, delays and duplicates messages and can be partitioned.
 //!
-//! A node adds pods in the numbers that its mesh gives it. [`MeshSimulation::duplicate`] tells whether two nodes have pods in one
-//! number, which must not be.
+//! The mesh assigns ring numbers, each of which stands for an address block, and nodes add pods in their blocks.
+//! [`MeshSimulation::duplicate`] checks the invariant that no two nodes have pods in the same block.
 
 mod disk;
 mod node;
@@ -17,38 +17,38 @@ use tartan_model::NodeId;
 use crate::random::Random;
 pub use node::{Happening, MeshNode};
 
-/// The port of the mesh.
+/// UDP port of the mesh protocol.
 const PORT: u16 = 8474;
-/// What sealing, UDP and IP add to a message, in bytes.
+/// Bytes that encryption and the UDP and IP headers add to a message.
 const OVERHEAD: usize = 42 + 28;
-/// After so many calls at one time the nodes do not come to rest.
+/// Maximum number of events at one simulated instant. More than this indicates an endless loop.
 const RESTLESS: usize = 1_000_000;
 
-/// A message on its way: when it arrives, its number, the nodes that sent and get it, and its content.
+/// A message in flight: arrival time, sequence number, sender, receiver and payload.
 type Flight = Reverse<(Duration, u64, usize, usize, Vec<u8>)>;
 
-/// Nodes of a mesh, and the network between them.
+/// The nodes of a simulated mesh, and the network between them.
 pub struct MeshSimulation {
-    /// The nodes.
+    /// All nodes. Methods identify a node by its index in this list.
     pub nodes: Vec<MeshNode>,
-    /// Of a hundred messages so many are lost, and as many repeated or late.
+    /// Percentage of messages that are dropped. The same percentage is delivered a second time, up to 3 s late.
     pub trouble: usize,
-    /// How many bytes were sent, with all headers.
+    /// Total number of bytes sent, including all headers.
     pub bytes: usize,
-    /// Decides everything that is left to chance.
+    /// The source of all randomness in the simulation.
     pub random: Random,
     now: Duration,
     charter: Charter,
     wire: BinaryHeap<Flight>,
     timers: BinaryHeap<Reverse<(Duration, usize)>>,
-    /// Pairs of nodes that do not reach each other, the smaller first.
+    /// Pairs of nodes that cannot reach each other, with the smaller index first.
     cuts: BTreeSet<(usize, usize)>,
-    /// Numbers messages, tickets and nodes' ids.
+    /// Counter that generates message sequence numbers, tickets and node IDs.
     count: u64,
 }
 
 impl MeshSimulation {
-    /// A mesh that has just been founded by its first node.
+    /// Creates a mesh that contains only its founding node.
     pub fn found(seed: u64) -> MeshSimulation {
         let founder = "n0".parse().expect("a name");
         let charter = Charter { id: MeshId([7; 16]), founder, founded_ms: 0 };
@@ -69,15 +69,15 @@ impl MeshSimulation {
         simulation
     }
 
-    /// A new node that joins through others; returns its number.
+    /// Adds a node that joins through existing nodes, and returns its index.
     pub fn join(&mut self) -> usize {
         let name = format!("n{}", self.nodes.len());
         self.join_as(&name)
     }
 
-    /// The same with a name that may be another's.
+    /// Like [`MeshSimulation::join`], but with a given name, which another node may already have.
     pub fn join_as(&mut self, name: &str) -> usize {
-        // Rather nodes that run.
+        // Prefer running nodes as contacts.
         let mut nodes: Vec<&MeshNode> = self.nodes.iter().collect();
         nodes.sort_by_key(|node| node.mesh.is_none());
         let contacts = nodes.into_iter().map(|node| node.address).take(3).collect();
@@ -117,7 +117,7 @@ impl MeshSimulation {
         self.nodes.get_mut(node).expect("there is such a node")
     }
 
-    /// Starts a node's agent again, and its machine if that is off.
+    /// Restarts a node's agent, and powers on its machine if that is off.
     pub fn start(&mut self, node: usize) {
         self.begin(node, Start::Join(self.charter.clone()));
     }
@@ -127,12 +127,12 @@ impl MeshSimulation {
         self.node(node).kill();
     }
 
-    /// Kills a node's agent after so many more of its outputs.
+    /// Arranges for a node's agent to be killed after it has produced `outputs` more outputs.
     pub fn kill_after(&mut self, node: usize, outputs: usize) {
         self.node(node).fuse = Some(outputs);
     }
 
-    /// Kills nobody after all.
+    /// Cancels all kills scheduled with [`MeshSimulation::kill_after`].
     pub fn calm(&mut self) {
         self.nodes.iter_mut().for_each(|node| node.fuse = None);
     }
@@ -147,17 +147,17 @@ impl MeshSimulation {
         self.node(node).skip_days(days);
     }
 
-    /// Copies a node's disk.
+    /// Saves a backup of a node's disk.
     pub fn back_up(&mut self, node: usize) {
         self.node(node).back_up();
     }
 
-    /// Switches a node's machine off, and puts the copy of its disk back.
+    /// Switches a node's machine off, and restores its disk from the backup.
     pub fn restore(&mut self, node: usize) {
         self.node(node).restore();
     }
 
-    /// Kills a node's agent, and deletes its state. With `keeps_id` that of the node is kept elsewhere.
+    /// Kills a node's agent and wipes its disk. The node gets a new ID unless `keeps_id` is true.
     pub fn lose_disk(&mut self, node: usize, keeps_id: bool) {
         let id = if keeps_id { self.node(node).own.node } else { self.next_id() };
         let others = self.nodes.iter().filter(|node| node.mesh.is_some());
@@ -167,37 +167,37 @@ impl MeshSimulation {
         node.lose_disk(id);
     }
 
-    /// Divides the network: nodes reach those on their side only.
+    /// Partitions the network. Nodes can reach each other only if they have the same value in `sides`.
     pub fn divide(&mut self, sides: &[bool]) {
         let pairs = (0..sides.len()).flat_map(|one| (0..one).map(move |other| (other, one)));
         self.cuts = pairs.filter(|(one, other)| sides.get(*one) != sides.get(*other)).collect();
     }
 
-    /// Has two nodes not reach each other.
+    /// Blocks all messages between two nodes.
     pub fn cut(&mut self, one: usize, other: usize) {
         self.cuts.insert((one.min(other), one.max(other)));
     }
 
-    /// Has all nodes reach each other again.
+    /// Removes all partitions and blocked pairs.
     pub fn heal(&mut self) {
         self.cuts.clear();
     }
 
-    /// Gives a node's mesh something.
+    /// Passes an input to a node's mesh, and processes the outputs.
     pub fn input(&mut self, node: usize, input: Input) {
         let now = self.now;
         let outputs = self.node(node).call(input, now);
         self.carry_out(node, outputs);
     }
 
-    /// Has a node ask for a number, where it adds pods then.
+    /// Makes a node claim a ring number (an address block). The node adds pods there once the claim succeeds.
     pub fn claim(&mut self, node: usize) {
         let ticket = self.next_number();
         let input = self.node(node).claim(ticket, NUMBERS);
         self.input(node, input);
     }
 
-    /// Has a node delete its pods in one of its own numbers.
+    /// Makes a node delete its pods in one of its own blocks, and release that block's ring number.
     pub fn release(&mut self, node: usize) {
         let own = self.node(node).pods.iter().find(|(_, is_own)| **is_own).map(|(number, _)| *number);
         if let Some(number) = own {
@@ -207,7 +207,7 @@ impl MeshSimulation {
         }
     }
 
-    /// Has a node forget another one.
+    /// Makes the node `by` remove `node` from the mesh's membership.
     pub fn forget(&mut self, by: usize, node: usize, is_forced: bool) {
         let (ticket, now) = (self.next_number(), self.now);
         let forgotten = self.node(node);
@@ -260,7 +260,7 @@ impl MeshSimulation {
 
     fn post(&mut self, from: usize, to: SocketAddr, bytes: Vec<u8>) {
         self.bytes += bytes.len() + OVERHEAD;
-        // The last two bytes of an address are the node's number.
+        // The last two bytes of an address are the node's index.
         let SocketAddr::V4(to) = to else { return };
         let [.., high, low] = to.ip().octets();
         let to = usize::from(u16::from_be_bytes([high, low]));
@@ -279,7 +279,7 @@ impl MeshSimulation {
         }
     }
 
-    /// Lets time pass.
+    /// Runs the simulation for the given duration.
     #[track_caller]
     pub fn run(&mut self, time: Duration) {
         let end = self.now + time;
@@ -287,7 +287,7 @@ impl MeshSimulation {
         self.now = end;
     }
 
-    /// Lets time pass until something holds, but at most so long; returns how long that was.
+    /// Runs the simulation until `holds` returns true. Returns the elapsed time, or `None` if it is still false after `most`.
     #[track_caller]
     pub fn wait(&mut self, most: Duration, holds: impl Fn(&MeshSimulation) -> bool) -> Option<Duration> {
         let start = self.now;
@@ -304,14 +304,14 @@ impl MeshSimulation {
             let next = message.into_iter().chain(timer).min().filter(|next| *next <= end);
             let Some(next) = next else { return };
             calls = if next > self.now { 0 } else { calls + 1 };
-            assert!(calls < RESTLESS, "the nodes do not come to rest");
+            assert!(calls < RESTLESS, "the nodes do not become idle");
             self.now = self.now.max(next);
             if message == Some(next) {
                 self.deliver();
             } else {
                 self.ring_timer();
             }
-            // Looking at all nodes takes longer than what happens in between.
+            // Check the condition only every 10 ms, because inspecting all nodes costs more than processing the events.
             if self.now >= looked + Duration::from_millis(10) {
                 looked = self.now;
                 if holds(self) {
@@ -323,7 +323,7 @@ impl MeshSimulation {
 
     fn deliver(&mut self) {
         let Some(Reverse((_, _, from, to, bytes))) = self.wire.pop() else { return };
-        // Whoever was cut off meanwhile gets nothing any more.
+        // Drop the message if the nodes were partitioned while it was in flight.
         if !self.cuts.contains(&(from.min(to), from.max(to))) {
             let address = self.node(from).address;
             self.input(to, Input::Message(address, bytes));
@@ -346,7 +346,8 @@ impl MeshSimulation {
         }
     }
 
-    /// Two nodes that have pods in one number, in words, unless one of them was forgotten while they ran.
+    /// Returns a description of two nodes that have pods in the same block, if any. Pods that kept running while their node was
+    /// removed from the mesh are ignored.
     pub fn duplicate(&self) -> Option<String> {
         let mut found = BTreeMap::new();
         for (place, node) in self.nodes.iter().enumerate().filter(|(_, node)| node.forgotten_ms.is_none()) {

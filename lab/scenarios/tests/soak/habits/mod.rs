@@ -1,4 +1,4 @@
-//! What users of Docker, Compose and podman expect of a network, on two hosts that form a mesh.
+//! Tests of the network features that users of Docker, Compose and podman expect. They run on two hosts that form a mesh.
 
 mod names;
 mod networks;
@@ -81,13 +81,13 @@ fn check(release: Release, engine: Engine) {
     );
 }
 
-/// Starts a server with a name and further options, such as its networks.
+/// Starts an HTTP server container called `name`. `options` holds more arguments for `run`, such as the networks.
 #[track_caller]
 fn serve(host: &Host, name: &str, options: &str) {
     host.run(&format!("{} run -d --name {name} {options} {SERVER}", host.engine));
 }
 
-/// Runs a script in a new container that is in several networks from its start. Returns true if it succeeds.
+/// Runs a script in a new container that is connected to all `networks` before it starts. Returns true if the script succeeds.
 fn succeeds_in(host: &Host, networks: &[&str], script: &str) -> bool {
     let engine = host.engine;
     // Docker 20.10 takes only one `--network`.
@@ -105,7 +105,8 @@ fn succeeds_in(host: &Host, networks: &[&str], script: &str) -> bool {
     run.code == 0
 }
 
-/// Creates a ClusterNetwork, and the runtime's network of it on each host, as `tartan network create` advises.
+/// Creates a ClusterNetwork. Then creates the matching runtime network on each host, with the command that `tartan network
+/// create` prints.
 #[track_caller]
 fn create_network(hosts: [&Host; 2], name: &str, options: &str) {
     let created = hosts[0].ask(&format!("network create {name}"));

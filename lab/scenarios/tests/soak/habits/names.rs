@@ -1,4 +1,4 @@
-//! The names of containers across hosts.
+//! Checks of DNS names for containers across hosts.
 
 use std::time::{Duration, Instant};
 
@@ -24,11 +24,11 @@ pub(super) fn one_name_has_all_replicas(n1: &Host, n2: &Host) {
     // With podman, no packet passes until the agent has the container's labels, so the first query may be lost.
     let missing = "nslookup api1.tartan; timeout 2 nslookup missing.tartan | busybox grep NXDOMAIN";
     assert!(succeeds_in(n2, &["tartan"], missing));
-    // Neither the host nor a container with another server asks the agent by itself.
+    // The names also resolve on the host, and in a container with another DNS server. Neither is configured to query the agent.
     n1.wait_for("busybox wget -qO- http://api2.tartan");
     assert!(succeeds_in(n1, &["tartan --dns 192.0.2.2"], "wget -qO- http://api2.tartan"));
     let denied = n2.ask("endpoints");
-    assert!(!denied.to_string().contains("arp"), "starting a container is no forgery: {denied}");
+    assert!(!denied.to_string().contains("arp"), "starting a container must not count as ARP spoofing: {denied}");
 }
 
 pub(super) fn names_resolve_in_several_networks(n1: &Host, n2: &Host) {
@@ -46,7 +46,7 @@ pub(super) fn names_resolve_in_several_networks(n1: &Host, n2: &Host) {
         }
         assert!(
             !succeeds_in(n1, &[own], "nslookup -type=a web."),
-            "other networks have no bare names of Tartan's"
+            "Tartan's short names must not resolve in other networks"
         );
     }
 }
@@ -59,7 +59,7 @@ pub(super) fn outside_names_resolve_without_the_agent(n1: &Host, _: &Host) {
     n1.start("member", "");
     n1.end_agent("KILL");
     for container in ["default", "plain", "member"] {
-        // The kernel sends only the first few ICMP errors at once.
+        // Run many lookups, because the kernel rate-limits ICMP errors after the first few.
         let lookups = "for i in $(busybox seq 20); do timeout 1 nslookup -type=a outside.example; done";
         n1.run(&format!("{engine} exec {container} sh -ec '{lookups}'"));
     }

@@ -39,7 +39,7 @@ pub(super) fn networks_are_isolated(n1: &Host, n2: &Host) {
 
     let outside = SocketAddr::new(n2.address(Family::Ipv4), 8080);
     n1.assert_reaches(Some("proxy"), outside, "page");
-    // A missing default route must not be all that confines the container.
+    // The container must stay confined even if it adds a default route.
     n1.run(&format!(
         "{engine} exec worker sh -c 'set -- $(ip route get {}); ip route add default via $3'",
         db[0]

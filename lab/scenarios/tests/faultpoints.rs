@@ -1,10 +1,11 @@
-//! Agent and plugin die at every step of ADD and DEL: what comes next clears all that is left.
+//! Kills the agent or the plugin at every step of ADD and DEL, and checks that the next DEL, GC or restart removes all
+//! leftovers.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 use std::collections::BTreeSet;
@@ -18,10 +19,10 @@ use tartan_fault::{Point, VARIABLE};
 use tartan_scenarios::before::{addresses, assert_back, kept_endpoints, state};
 use tartan_scenarios::{Container, Lab, Run, holds_within, programs, run_plugin, start_plugin, wait_until};
 
-/// How long it may take until a point is reached, or what is known is written down.
+/// Maximum time to wait for the agent to reach a fault point, or to save its state.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// What comes after the death.
+/// The operation that must clean up after the crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Next {
     Del,
@@ -29,8 +30,8 @@ enum Next {
     Restart,
 }
 
-/// Which program dies, on which command, and whether the interface is then one that the runtime may rightly think is
-/// there, so that a start leaves it.
+/// Returns the crash cases for a fault point. Each has the program that crashes, the CNI command, and whether the interface
+/// stays. It stays if the runtime may rightly assume that it exists, so an agent restart must not remove it.
 fn fate(point: Point) -> Vec<(&'static str, &'static str, bool)> {
     match point {
         Point::PluginAsks => vec![("tartan-cni", "ADD", false), ("tartan-cni", "DEL", true)],
@@ -39,7 +40,7 @@ fn fate(point: Point) -> Vec<(&'static str, &'static str, bool)> {
             vec![("tartand", "ADD", false)]
         }
         Point::AddKept => vec![("tartand", "ADD", true)],
-        // That a pod is shut is not written down: nobody was told.
+        // The agent does not save that it has shut a pod's link, because it has not answered the runtime yet.
         Point::DelTaken | Point::DelShut => vec![("tartand", "DEL", true), ("tartand", "GC", true)],
         Point::DelReleased | Point::DelAnswered => {
             vec![("tartand", "DEL", false), ("tartand", "GC", false)]
@@ -51,7 +52,7 @@ struct Stage<'a> {
     lab: &'a Lab,
     before: String,
     kept: Vec<String>,
-    /// Addresses of pods that live through everything.
+    /// Addresses of the pods that keep running during the whole test.
     living: BTreeSet<String>,
 }
 
@@ -64,7 +65,7 @@ impl Stage<'_> {
         self.lab.lab(&["fault", "clear"]).ok();
     }
 
-    /// An agent in the place of the lab's own, which dies at a point.
+    /// Replaces the lab's agent with one that crashes at `point`.
     fn mortal_agent(&self, point: Point) -> Child {
         self.kill_agent();
         let mut agent = Command::new(programs().join("tartan"));
@@ -75,8 +76,8 @@ impl Stage<'_> {
         agent.spawn().expect("the agent starts")
     }
 
-    /// The command during which the agent dies; the lab's own agent is back at its end. A plugin that lives asks that
-    /// one again where it can.
+    /// Runs a CNI command during which the agent crashes, and then restarts the lab's agent. If `plugin_lives` is true, the
+    /// plugin keeps running and retries with the restarted agent where it can.
     fn with_dying_agent(
         &self,
         point: Point,
@@ -88,7 +89,7 @@ impl Stage<'_> {
         let mut plugin = start_plugin(&mut container.command(command), &conf(container));
         assert_dies(agent, point);
         if !plugin_lives {
-            plugin.kill().expect("nobody has waited for it");
+            plugin.kill().expect("the process has not been reaped");
         }
         self.start_agent();
         plugin.wait_with_output().expect("the plugin ends").into()
@@ -97,7 +98,7 @@ impl Stage<'_> {
     fn with_dying_plugin(&self, point: Point, container: &Container, command: &str) -> Run {
         let mut plugin = container.command(command);
         let (run, _) = run_plugin(plugin.env(VARIABLE, point.name()), &container.conf());
-        assert_eq!((run.code, run.stdout.as_str()), (-1, ""), "{}: it died there", point.name());
+        assert_eq!((run.code, run.stdout.as_str()), (-1, ""), "{}: the plugin must crash at this point", point.name());
         run
     }
 
@@ -120,21 +121,21 @@ impl Stage<'_> {
     #[track_caller]
     fn assert_nothing_left(&self, container: &Container) {
         assert_back(self.lab, &self.before);
-        wait_until("no endpoint is kept", PATIENCE, || kept_endpoints(self.lab) == self.kept);
+        wait_until("the endpoint is removed from the saved state", PATIENCE, || kept_endpoints(self.lab) == self.kept);
         let inside = container.ip("-o link");
         assert_eq!(inside.lines().count(), 1, "the pod has more than its loopback: {inside}");
     }
 
-    /// The same container can be added, and gets what nobody has.
+    /// Asserts that the container can be added again, and that it gets addresses that no other pod uses.
     #[track_caller]
     fn assert_addable(&self, container: &Container) {
         let given = addresses(&container.add());
-        assert!(given.iter().all(|address| !self.living.contains(address)), "given twice: {given:?}");
+        assert!(given.iter().all(|address| !self.living.contains(address)), "address allocated twice: {given:?}");
         container.del();
     }
 }
 
-/// What the plugin gets: a GC is about all of the runtime's network.
+/// Returns the plugin's configuration. It lists no valid attachments, so a GC removes every attachment of the CNI network.
 fn conf(container: &Container) -> Value {
     let mut conf = container.conf();
     conf["cni.dev/valid-attachments"] = json!([]);
@@ -145,11 +146,11 @@ fn conf(container: &Container) -> Value {
 fn assert_dies(mut agent: Child, point: Point) {
     let died = holds_within(PATIENCE, || agent.try_wait().expect("a child").is_some());
     if !died {
-        agent.kill().expect("nobody has waited for it");
+        agent.kill().expect("the process has not been reaped");
     }
-    let end = agent.wait_with_output().expect("it ends");
+    let end = agent.wait_with_output().expect("the agent exits");
     let log = String::from_utf8_lossy(&end.stderr);
-    assert!(died && end.status.signal() == Some(Signal::SIGKILL as i32), "{}: it lived: {log}", point.name());
+    assert!(died && end.status.signal() == Some(Signal::SIGKILL as i32), "{}: the agent did not crash: {log}", point.name());
 }
 
 #[test]
@@ -167,17 +168,17 @@ fn a_restart_clears_what_a_death_at_any_point_left_of_routed_pods() {
     die_everywhere("routed", Next::Restart);
 }
 
-/// DEL and GC do the same for a pod on a bridge; only what a start finds in the kernel differs.
+/// DEL and GC treat bridged pods like routed ones. Only the kernel state that a restarted agent finds is different.
 #[test]
 fn a_restart_clears_what_a_death_at_any_point_left_of_bridged_pods() {
     die_everywhere("bridge", Next::Restart);
 }
 
-/// At each point kills the program that is there, then takes the next step, after which nothing may be left.
+/// For each fault point, crashes the program that reaches it, runs `next`, and asserts that nothing is left over.
 fn die_everywhere(attachment: &str, next: Next) {
     let set = format!("attachment={attachment}");
     let lab = Lab::up("t-fault", &["--nodes", "1", "--pods", "0", "--family", "dual", "--set", &set]);
-    // Of another network by the runtime's name, so that no GC is about them.
+    // These pods use a different CNI network name, so that no GC removes them.
     let living: Vec<Container> = (0..2).map(|n| Container::make(&lab, "n1", n)).collect();
     let pods: Vec<Container> = living.iter().map(|one| one.beside("eth0", "default", "living")).collect();
     let given = pods.iter().flat_map(|pod| addresses(&pod.add())).collect();
@@ -200,7 +201,7 @@ fn die_everywhere(attachment: &str, next: Next) {
     assert!(pods[0].pings("eth0", pods_address(&stage, 1)), "the other pods still have traffic");
 }
 
-/// The IPv4 address of the living pod with this number.
+/// Returns the IPv4 address of the long-running pod with this index.
 fn pods_address<'a>(stage: &'a Stage<'_>, number: usize) -> &'a str {
     let mut v4 = stage.living.iter().filter(|address| address.contains('.'));
     v4.nth(number).and_then(|address| address.split('/').next()).expect("an address")
@@ -213,7 +214,7 @@ fn an_agent_that_dies_in_an_add_has_the_runtime_try_again() {
     let container = Container::make(&lab, "n1", 1);
     let run = stage.with_dying_agent(Point::AddHost, &container, "ADD", true);
     assert_eq!((run.code, run.json()["code"].as_u64()), (1, Some(11)), "{run:?}");
-    // A DEL is idempotent, so the plugin itself asks the next agent.
+    // DEL is idempotent, so the plugin retries it with the restarted agent.
     container.del();
     container.add();
     let run = stage.with_dying_agent(Point::DelShut, &container, "DEL", true);

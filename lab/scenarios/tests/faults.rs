@@ -1,10 +1,10 @@
-//! Every fault that a lab can have does what it says, and nothing else.
+//! Tests that each fault that a lab can inject has its documented effect, and no other.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 use std::io::{Read, Write};
@@ -16,10 +16,10 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use tartan_scenarios::{Lab, Place, Story, Traces, inside, lock, run_command, wait_until};
 
-/// How long everything may take to work again: five times the goal.
+/// Maximum time for connectivity to recover after faults are cleared. This is five times the design goal.
 const HEALED: Duration = Duration::from_secs(25);
 const UNDERLAYS: [&str; 2] = ["ipv4", "ipv6"];
-/// A port on the nodes that nobody else has.
+/// A port that is otherwise unused on the nodes.
 const PORT: u16 = 9000;
 
 fn lab(underlay: &str) -> Lab {
@@ -30,7 +30,7 @@ fn add(lab: &Lab, fault: &str) {
     lab.lab(&[&["fault", "add"], fault.split(' ').collect::<Vec<_>>().as_slice()].concat()).ok();
 }
 
-/// Heals everything, after which everything must work.
+/// Clears all faults, and asserts that full connectivity returns.
 fn clear(lab: &Lab) {
     lab.lab(&["fault", "clear"]).ok();
     assert!(lab.full_within(HEALED).is_some());
@@ -42,7 +42,7 @@ fn faults(lab: &Lab) -> Value {
     lab.lab(&["status", "-o", "json"]).ok().json()["faults"].clone()
 }
 
-/// The nftables on the wire.
+/// Lists the nftables tables in the `wire` namespace, which connects the nodes.
 fn tables(lab: &Lab) -> String {
     let wire = format!("tartan-{}_wire", lab.name());
     run_command(Command::new("ip").args(["netns", "exec", &wire, "nft", "list", "tables"])).ok().stdout
@@ -60,7 +60,7 @@ fn partitions_cut_exactly_their_pairs_in_both_families() {
         for family in ["ipv4", "ipv6"] {
             lab.assert_cut(&[("p1", "p2")], &["--family", family]);
         }
-        // Two at once.
+        // Add a second partition while the first is active.
         add(&lab, "partition n3 n2");
         lab.assert_cut(&[("p1", "p2"), ("p2", "p3")], &[]);
         lab.lab(&["fault", "rm", "partition", "n2", "n1"]).ok();
@@ -76,7 +76,7 @@ fn what_is_one_way_passes_the_other_way() {
         let lab = lab(underlay);
         let [n1, n2, n3] = nodes(&lab);
         add(&lab, "one-way n1 n2");
-        // Also when neighbors have to be found anew.
+        // The other direction must also work when neighbors have to be resolved again.
         lab.on_node("n2", &["ip", "neigh", "flush", "dev", "eth0"]);
         assert!(!n1.reaches(&n2, PORT));
         assert!(n2.reaches(&n1, PORT));
@@ -111,15 +111,15 @@ fn a_blocked_port_takes_the_overlay_and_leaves_the_rest_of_the_wire() {
     }
 }
 
-/// Sends 300 kB by TCP and waits until the other end has read them; false if nothing comes for a while.
+/// Sends 300 kB over TCP and waits until the receiver has read it all. Returns false if the transfer stalls for 600 ms.
 fn bulk(from: &Place, to: &Place) -> bool {
     const BYTES: usize = 300_000;
     let patience = Some(Duration::from_millis(600));
     let listener = inside(&to.netns, || TcpListener::bind((to.address, PORT))).expect("a listener");
     thread::scope(|scope| {
         let receiver = scope.spawn(|| {
-            let (mut stream, _) = listener.accept().expect("somebody calls");
-            stream.set_read_timeout(patience).expect("a socket that does not wait long");
+            let (mut stream, _) = listener.accept().expect("a client connects");
+            stream.set_read_timeout(patience).expect("the socket timeout can be set");
             let mut read = 0;
             let mut buffer = [0; 16384];
             while let Ok(length @ 1..) = stream.read(&mut buffer) {
@@ -127,17 +127,17 @@ fn bulk(from: &Place, to: &Place) -> bool {
             }
             read == BYTES
         });
-        // A handshake is of small packets.
+        // The handshake uses small packets, so an MTU fault does not affect it.
         let mut stream = inside(&from.netns, || TcpStream::connect((to.address, PORT))).expect("to connect");
-        stream.set_write_timeout(patience).expect("a socket that does not wait long");
-        // What cannot be written is not read either.
+        stream.set_write_timeout(patience).expect("the socket timeout can be set");
+        // A write error can be ignored, because the receiver then counts too few bytes.
         stream.write_all(&vec![0; BYTES]).ok();
         drop(stream);
-        receiver.join().expect("it does not panic")
+        receiver.join().expect("the receiver does not panic")
     })
 }
 
-/// As [`bulk`], tried once more: the machine may have had no turn for us.
+/// Runs [`bulk`] and retries once, because a busy machine may not have scheduled the test in time.
 fn flows(from: &Place, to: &Place) -> bool {
     bulk(from, to) || bulk(from, to)
 }
@@ -165,7 +165,7 @@ fn large_packets_vanish_and_small_ones_pass() {
         clear(&lab);
         assert!(flows(&p1, &p2) && flows(&n1, &n2));
         assert!(!segments("n1") && !segments("n2"));
-        // Packets of many segments are cut before they are measured: what fits the wire passes.
+        // GSO packets are segmented before their size is checked, so segments that fit the MTU pass.
         add(&lab, "mtu n1 n2 1500");
         assert!(flows(&p1, &p2) && flows(&n1, &n2));
         clear(&lab);
@@ -230,11 +230,11 @@ fn agents_end_and_come_back_behind_a_partition() {
             .expect("a list")
             .iter()
             .find(|row| row["name"] == name)
-            .expect("it")
+            .expect("the node is listed")
             .clone()
     };
     assert_eq!((&node("n1")["healthy"], &node("n1")["pid"]), (&json!(false), &Value::Null));
-    assert_eq!(lab.lab(&["fault", "add", "stop", "n1"]).code, 2, "its agent has ended already");
+    assert_eq!(lab.lab(&["fault", "add", "stop", "n1"]).code, 2, "the node's agent has already exited");
     lab.lab(&["fault", "rm", "kill", "n1"]).ok();
     assert!(node("n1")["pid"].is_number());
     lab.assert_cut(&[("p1", "p2")], &[]);
@@ -259,7 +259,7 @@ fn a_fault_whose_agent_does_not_come_up_still_stands() {
     let failed = lab.lab(&["fault", "clear"]);
     assert_eq!(failed.code, 1, "{failed:?}");
     assert!(failed.stderr.contains("n1") && failed.stderr.contains("no_such_key"), "{failed:?}");
-    // The wire is healed all the same.
+    // The partition is cleared although the agent failed to start.
     assert_eq!(faults(&lab), json!([{"kind": "kill", "node": "n1"}]));
     std::fs::write(&config, text).expect("to write");
     lab.lab(&["fault", "clear"]).ok();
@@ -303,13 +303,14 @@ fn a_fault_that_the_kernel_refuses_changes_nothing() {
     let lab = Lab::up("t-fault", &["--nodes", "2", "--pods", "0"]);
     let links = || ["n1", "n2"].map(|node| lab.on_node(node, &["ip", "-d", "-o", "link", "show", "eth0"]));
     let before = links();
-    // A table that a process owns can be changed by that process only, and goes with it.
+    // An nftables table with the `owner` flag can only be changed by its owning process, and is deleted when that process
+    // exits.
     let wire = format!("tartan-{}_wire", lab.name());
     let mut nft =
         Command::new("ip").args(["netns", "exec", &wire, "nft", "-i"]).stdin(Stdio::piped()).spawn();
     let owner = nft.as_mut().expect("nft starts");
     let input = owner.stdin.as_mut().expect("a pipe");
-    input.write_all(b"add table bridge tartan-lab { flags owner; }\n").expect("to ask");
+    input.write_all(b"add table bridge tartan-lab { flags owner; }\n").expect("to write to nft");
     wait_until("the table is there", Duration::from_secs(5), || tables(&lab).contains("tartan-lab"));
     let run = lab.lab(&["fault", "add", "mtu", "n1", "n2", "1000"]);
     assert!(run.code == 1 && run.stderr.contains("the kernel rejected the fault injection rules"), "{run:?}");
@@ -348,6 +349,6 @@ fn any_story_of_faults_ends_well() {
         let healing = Instant::now();
         lab.lab(&["fault", "clear"]).ok();
         let full = lab.full_within(HEALED.saturating_sub(healing.elapsed()));
-        assert!(full.is_some(), "no full matrix within {HEALED:?} of the last healing\n{story}");
+        assert!(full.is_some(), "no full connectivity within {HEALED:?} of clearing the faults\n{story}");
     }
 }

@@ -1,10 +1,10 @@
-//! Calico's IPPools: pods keep their addresses while pools come and go, and packets go as each pool says.
+//! Tests Calico's IPPools: pods keep their addresses while pools are added and removed, and each pool's encapsulation is used.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 use std::time::Duration;
@@ -41,7 +41,7 @@ fn a_deleted_pool_stays_until_its_last_pod(lab: &Lab) {
         lab.on_node("n1", &["ip", "route", "get", &to])
     };
     assert!(route("default/a2").contains("dev tartan.1 "), "{}", route("default/a2"));
-    // A pool that is gone has no way of its own any more.
+    // The encapsulation of a deleted pool no longer applies, so its pods are reached by plain routes.
     lab.verb("n2", &["delete", "ippool", "overlay"]).ok();
     wait_until("all pods are reached by plain routes", SOON, || {
         ["default/p2", "default/a2"].iter().all(|pod| route(pod).contains("dev eth0 "))
@@ -50,11 +50,11 @@ fn a_deleted_pool_stays_until_its_last_pod(lab: &Lab) {
     for (pod, node) in [("a1", "n1"), ("a2", "n2")] {
         lab.lab(&["pod", "rm", pod]).ok();
         let is_back = || !lab.blocks("n1", node).iter().any(|block| block.starts_with("10.7."));
-        wait_until("its block goes with its last pod", SOON, is_back);
+        wait_until("the node's block is released with its last pod", SOON, is_back);
     }
 }
 
-/// Of those that the lab began with.
+/// Disables the pool that the lab started with. New pods must use another pool, and existing pods must keep working.
 fn a_disabled_pool_is_left_one_pod_after_the_other(lab: &Lab) {
     let pools = [pool("old", "cidr: 10.244.0.0/16, disabled: true"), pool("new", "cidr: 10.8.0.0/16")];
     policies::apply(lab, &pools.join("---\n"));
@@ -78,7 +78,7 @@ fn a_namespace_has_a_pool_of_its_own(lab: &Lab) {
     assert!(lab.full_within(SOON).is_some(), "pods of the namespace's pool are cut off");
     lab.lab(&["pod", "rm", "team"]).ok();
     let is_back = || !lab.blocks("n1", "n1").iter().any(|block| block.starts_with("10.9."));
-    wait_until("the block goes with its last pod", SOON, is_back);
+    wait_until("the block is released with its last pod", SOON, is_back);
 }
 
 #[test]

@@ -1,12 +1,13 @@
-//! IPsec on the kernels that Debian ships: VXLAN between two nodes is encrypted, and no packet is lost or leaves plain.
+//! Tests IPsec on the kernels that Debian ships: VXLAN between two nodes is encrypted, and no packet is lost or sent in
+//! plaintext.
 //!
-//! `cargo xtask kernels` fills the cache that the virtual machines are made of; without it this test is skipped.
+//! `cargo xtask kernels` downloads the kernels for the virtual machines into a cache. Without the cache, this test is skipped.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 use std::collections::BTreeSet;
@@ -33,17 +34,17 @@ use tartan_scenarios::streams::{Kind, Stream};
 use tartan_scenarios::{Echo, Probe, inside, programs, run_command, wait_until};
 use tartan_vm::test_on_each_release;
 
-/// What a virtual machine may take of the time that both have.
+/// Time limit for each virtual machine. The machines run in parallel.
 const LIMIT: Duration = Duration::from_secs(230);
 const PATIENCE: Duration = Duration::from_secs(10);
 const PORT: u16 = 8472;
 const VNI: u32 = 7;
-/// How often a probe sends.
+/// Interval between probe packets.
 const BEAT: Duration = Duration::from_millis(10);
-/// What nobody on the wire may read.
+/// A payload that must never be visible on the wire while encryption is on.
 const SECRET: &[u8] = b"nobody on the wire may read this";
 
-/// A VXLAN device on an underlay of each family.
+/// The VXLAN device and the addresses of both nodes for one underlay address family.
 struct Overlay {
     device: &'static str,
     mtu: u32,
@@ -84,13 +85,13 @@ fn uplink() -> IfName {
     "up0".parse().unwrap()
 }
 
-/// A node as its agent keeps it.
+/// A node's network namespace, with the reconciler that an agent would run for it.
 struct Node {
     name: String,
     netns: OwnedFd,
     kernel: Kernel,
     rows: Reconciler<&'static str>,
-    /// IPsec with the other node, over each family.
+    /// The IPsec state for the other node, one per address family.
     peers: [EspPeer; 2],
 }
 
@@ -108,10 +109,10 @@ impl Node {
         Node { name, kernel, rows, peers: OVERLAYS.each_ref().map(peer), netns }
     }
 
-    /// Wants these rows, and waits until the kernel has them.
+    /// Sets the desired rows, and waits until the kernel has them.
     fn want(&mut self, what: &'static str, wanted: Vec<Row>) {
         self.rows.set_desired(&what, wanted);
-        wait_until("the kernel has what is wanted", PATIENCE, || {
+        wait_until("the kernel has the desired rows", PATIENCE, || {
             self.reconcile();
             !self.rows.is_stale() && !self.rows.has_failed() && self.rows.all_out_of_sync().next().is_none()
         });
@@ -128,7 +129,7 @@ impl Node {
         assert!(!self.lacks_keys());
     }
 
-    /// Whether states are gone.
+    /// Returns true if an IPsec state has vanished from the kernel, so that new keys are needed.
     fn lacks_keys(&mut self) -> bool {
         let observed = &self.rows.observed().rows;
         let lacking = self.peers.iter_mut().map(|peer| peer.observe(observed));
@@ -145,7 +146,7 @@ impl Node {
     }
 }
 
-/// The VXLAN devices of a node, with all that packets to the other one need.
+/// Returns the rows for a node's VXLAN devices, with the addresses, FDB entries, neighbors and routes to reach the other node.
 fn overlays(node: usize) -> Vec<Row> {
     let of = |overlay: &Overlay| {
         let (device, other) = (overlay.device.parse::<IfName>().unwrap(), 1 - node);
@@ -183,7 +184,7 @@ fn overlays(node: usize) -> Vec<Row> {
     OVERLAYS.iter().flat_map(of).collect()
 }
 
-/// The part of nftables that drops plain packets, or not.
+/// Returns the nftables rows for the tunnel. If `is_required` is true, they drop unencrypted packets.
 fn guard(is_required: bool) -> Vec<Row> {
     let ruleset = Ruleset {
         intact: true,
@@ -198,7 +199,7 @@ fn guard(is_required: bool) -> Vec<Row> {
     ]
 }
 
-/// Two nodes on one wire, without any key.
+/// Creates two nodes that are connected by a veth pair, without any keys.
 fn nodes() -> [Node; 2] {
     let mut nodes = [0, 1].map(Node::new);
     let up = uplink();
@@ -221,9 +222,9 @@ fn nodes() -> [Node; 2] {
     nodes
 }
 
-/// New keys for both families, and all that the nodes tell each other of them.
+/// Installs new keys for both address families, and simulates the messages that the nodes exchange during a key rotation.
 fn renew(nodes: &mut [Node; 2], first: u32, now: Duration) {
-    // The kernel takes any key.
+    // The kernel accepts any key, so derive one from the SPI.
     let direction = |spi: u32| EspDirection { spi, key: EspKey::new([spi.to_be_bytes()[3]; 36]) };
     for family in [0, 1] {
         nodes[0].peers[family].agree(direction(first), direction(first + 1));
@@ -239,7 +240,7 @@ fn renew(nodes: &mut [Node; 2], first: u32, now: Duration) {
     }
 }
 
-/// Forgets old keys, each once it may go.
+/// Waits for the deadlines of the old keys, and removes them.
 fn forget_old(nodes: &mut [Node; 2], begin: Instant) {
     while let Some(end) = nodes.iter().flat_map(|node| &node.peers).filter_map(EspPeer::deadline).max() {
         thread::sleep((begin + end).saturating_duration_since(Instant::now()));
@@ -268,32 +269,32 @@ impl Probes {
     }
 }
 
-/// Sends the secret over each family; returns how many of them arrive.
+/// Sends [`SECRET`] over each address family, and returns how many of the datagrams arrive.
 fn tell(nodes: &[Node; 2]) -> usize {
     let tell_over = |overlay: &Overlay| {
         let [from, to] = overlay.addresses.map(ip);
         let receiver = inside(&nodes[1].path(), || UdpSocket::bind((to, 81))).unwrap();
         receiver.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
         let sender = inside(&nodes[0].path(), || UdpSocket::bind((from, 0))).unwrap();
-        // What is refused here does not arrive there.
+        // A send error can be ignored, because the datagram then counts as not received.
         let _ = sender.send_to(SECRET, (to, 81));
         receiver.recv(&mut [0; 100]).is_ok()
     };
     OVERLAYS.iter().filter(|overlay| tell_over(overlay)).count()
 }
 
-/// Listens on the wire.
+/// A packet capture on a node's uplink.
 struct Wire {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<Heard>,
 }
 
-/// What was on the wire.
+/// Counts of the packets captured on the uplink.
 #[derive(Debug, Default)]
 struct Heard {
-    /// Packets of ESP.
+    /// Number of ESP packets.
     encrypted: usize,
-    /// Packets with the secret in them.
+    /// Number of packets that contain [`SECRET`] in plaintext.
     told: usize,
 }
 
@@ -319,14 +320,14 @@ impl Wire {
         Wire { stop, thread: thread::spawn(listen) }
     }
 
-    /// Returns what was heard, once the wire is silent.
+    /// Stops the capture as soon as the link is idle, and returns the counts.
     fn end(self) -> Heard {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().unwrap()
     }
 }
 
-/// Whether a frame carries protocol 50.
+/// Returns true if a frame carries ESP (IP protocol 50).
 fn is_esp(frame: &[u8]) -> bool {
     match frame.get(12..14) {
         Some([0x08, 0x00]) => frame.get(23) == Some(&50),
@@ -336,7 +337,7 @@ fn is_esp(frame: &[u8]) -> bool {
 }
 
 #[test]
-#[ignore = "runs in a virtual machine, by the test above"]
+#[ignore = "started in a virtual machine by the test above"]
 fn inside_a_virtual_machine() {
     let begin = Instant::now();
     let step = |what: &str| println!("{:>6.1} s: {what}", begin.elapsed().as_secs_f64());
@@ -374,7 +375,7 @@ fn inside_a_virtual_machine() {
         stream
     });
     step("streams pass");
-    // While no agent is there to repair it, nothing leaves plain.
+    // No plaintext is sent, even while no agent is running to restore the IPsec policies.
     nodes[0].ip("xfrm policy flush");
     assert_eq!(tell(&nodes), 0);
     step("without policies packets are dropped");

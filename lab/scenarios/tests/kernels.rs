@@ -1,12 +1,13 @@
-//! A lab on the kernels that Debian ships: it is full, policy and guards hold.
+//! Runs a lab on the kernels that Debian ships, and tests connectivity, policies and anti-spoofing guards.
 //!
-//! `cargo xtask kernels` fills the cache that the virtual machines are made of; without it these tests are skipped.
+//! `cargo xtask kernels` downloads the kernels for the virtual machines into a cache. Without the cache, these tests are
+//! skipped.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 use std::net::{IpAddr, TcpStream};
@@ -21,7 +22,7 @@ use tartan_scenarios::policies::{add_pods, apply, only_from};
 use tartan_scenarios::{Lab, inside, programs, wait_until};
 use tartan_vm::test_on_each_release;
 
-/// What a virtual machine may take of the time that both have.
+/// Time limit for each virtual machine. The machines run in parallel.
 const LIMIT: Duration = Duration::from_secs(280);
 const PATIENCE: Duration = Duration::from_secs(10);
 
@@ -35,7 +36,7 @@ fn connects(from: &Path, to: IpAddr) -> bool {
     inside(from, || TcpStream::connect_timeout(&(to, 80).into(), Duration::from_secs(2)).is_ok())
 }
 
-/// Programs guard where the kernel lets them be attached behind netfilter (Linux 6.4).
+/// Returns true if the guards are BPF programs. This needs a kernel that can attach them to netfilter hooks (Linux 6.4).
 fn has_programs() -> bool {
     let version = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
     let mut numbers = version.split('.').map(|number| number.parse::<u32>().unwrap_or(0));
@@ -43,10 +44,10 @@ fn has_programs() -> bool {
 }
 
 #[test]
-#[ignore = "runs in a virtual machine, by the test above"]
+#[ignore = "started in a virtual machine by the test above"]
 fn inside_a_virtual_machine() {
     let begin = Instant::now();
-    // The machine's clock goes slower than ours where it works.
+    // These times come from the guest's virtual clock, which runs slower than the host's while the guest is busy.
     let step = |what: &str| println!("{:>6.1} s: {what}", begin.elapsed().as_secs_f64());
     let options =
         format!("--preset canal --nodes 2 --pods 0 --family dual --set trustedResolvers=[{RESOLVER}]");
@@ -60,7 +61,7 @@ fn inside_a_virtual_machine() {
     apply(&lab, &only_from("web", &["friend"]));
     step("the policy is applied");
     let web = lab.addresses("default/web");
-    // A refused connection takes two seconds, so both families are tried at once.
+    // A denied connection takes two seconds to time out, so both families are tried in parallel.
     let verdicts = || {
         ["friend", "foe"].map(|pod| {
             let from = &lab.netns(&format!("default_{pod}"));
@@ -72,24 +73,24 @@ fn inside_a_virtual_machine() {
         })
     };
     assert_eq!(verdicts(), [2, 0], "policy");
-    // The sender's node has denied them, by the elements for remote pods.
+    // The sender's node has denied the connections, using its nftables set elements for remote pods.
     let ruleset = lab.on_node("n2", &["nft", "list", "ruleset"]);
     let (_, denials) = ruleset.split_once("chain deny_ingress").unwrap();
     assert!(!denials.split('}').next().unwrap().contains("packets 0 "), "{ruleset}");
     step("policy holds");
-    // Who lies about its address is not heard.
+    // A packet with a forged source address is dropped.
     let forged = "ip address add 10.244.99.99/32 dev eth0; ! ping -n -q -c1 -W1 -I 10.244.99.99 ";
     lab.in_pod("friend", &["sh", "-c", &format!("{forged}{}", web[0])]);
     let denied = || lab.ask("n2", &["denied"]).to_string().contains(r#""reason":"ipv4""#);
     wait_until("the forgery is counted", PATIENCE, denied);
     step("a forgery was denied");
-    // Everything goes on while an agent is dead, and is as it was when another program has flushed the rules.
+    // Policies keep working while an agent is down, and are restored after another program has flushed the ruleset.
     lab.end_agent("n2", Signal::SIGKILL);
     assert_eq!(verdicts(), [2, 0], "a dead agent");
     step("a dead agent changes nothing");
     lab.start_agent("n2");
     for node in ["n1", "n2"] {
-        // Who owns the tables does not let others have them, on newer kernels.
+        // The flush may fail, because newer kernels let only the owning process change Tartan's tables.
         lab.lab(&["node", "exec", node, "--", "nft", "flush", "ruleset"]);
     }
     wait_until("the rules are back", PATIENCE, || verdicts() == [2, 0]);

@@ -1,4 +1,4 @@
-//! The cache carries each kind of pod traffic.
+//! Tests that the fast path's flow cache forwards each kind of pod traffic.
 
 use serde_json::json;
 use socket2::Type;
@@ -11,7 +11,7 @@ use crate::testbed::{BRIDGED_CANAL, CALICO, CANAL, FLANNEL, NODE_PORT, TARGET_PO
 
 const OPEN_WEAVE: &str = "--preset weave --set encryption=off";
 
-/// Asserts that both families are cached between nodes and on one node.
+/// Asserts that IPv4 and IPv6 flows are cached, both between nodes and within one node.
 pub(crate) fn assert_pods_are_cached(bed: &Testbed) {
     for family in Family::ALL {
         bed.assert_carried(&bed.nodes(), |kind| Pair::open(&bed.a, &bed.c, family, kind));
@@ -53,7 +53,8 @@ fn both_families_are_cached_with_nftables_guards() {
     assert_pods_are_cached(&bed);
 }
 
-/// The only other port with the cache is the link of the pod `a` in the first case, and the VXLAN device in the second.
+/// The link of the pod `b` does not use the cache. The only other bridge port, which does use it, is the link of the pod `a` in
+/// the first case, and the VXLAN device in the second.
 #[test]
 fn flooded_frames_reach_a_pod_without_the_cache() {
     for options in [BRIDGED_CANAL, OPEN_WEAVE] {

@@ -1,4 +1,4 @@
-//! A network namespace of a lab: a pod, a node, the wire or the outside host.
+//! Helpers for one network namespace of a lab: a pod, a node, the underlay bridge (`wire`) or the outside host.
 
 use std::io::Write;
 use std::net::IpAddr;
@@ -22,18 +22,18 @@ pub(crate) struct Host {
     pub(crate) addresses: Vec<IpAddr>,
 }
 
-/// A TCP or UDP entry of conntrack.
+/// A TCP or UDP conntrack entry.
 #[derive(Debug, Clone)]
 pub(crate) struct Entry {
     /// The original source and destination, followed by the reply's source and destination.
     pub(crate) addresses: Vec<IpAddr>,
     /// The original destination and source ports.
     pub(crate) ports: [u16; 2],
-    /// `None` for UDP.
+    /// The TCP state, or `None` for UDP.
     pub(crate) state: Option<String>,
     pub(crate) is_replied: bool,
     pub(crate) is_assured: bool,
-    /// In seconds.
+    /// Time until the entry expires, in seconds.
     pub(crate) timeout: u32,
     pub(crate) age: u32,
 }
@@ -56,7 +56,7 @@ impl Entry {
     }
 }
 
-/// Receives the frames of a link.
+/// A packet socket that captures the frames of a link.
 pub(crate) struct Tap(pub(crate) PacketSocket);
 
 impl Host {
@@ -101,7 +101,7 @@ impl Host {
         table.unwrap().lines().filter_map(Entry::parse).collect()
     }
 
-    /// Returns a link as `ip` describes it, with its counters.
+    /// Returns the JSON output of `ip link show` for a link, including its counters.
     pub(crate) fn link(&self, name: &str) -> Value {
         serde_json::from_str::<Value>(&self.run(&format!("ip -s -j link show {name}"))).unwrap()[0].take()
     }
@@ -117,9 +117,9 @@ impl Host {
 }
 
 impl Tap {
-    /// Returns the frames so far that contain `text`.
+    /// Returns the captured frames that contain `text`.
     pub(crate) fn frames_with(&self, text: &[u8]) -> Vec<Vec<u8>> {
-        // The agents' probes never stop, so this ends by time, not by silence.
+        // The agents send probes all the time, so the loop ends after a fixed time instead of waiting for an idle link.
         let (start, mut frames) = (std::time::Instant::now(), Vec::new());
         loop {
             match self.0.receive(Duration::from_millis(1)).unwrap() {

@@ -1,10 +1,10 @@
-//! The fast path: cached flows behave like those that the kernel forwards, and every promise still holds for them.
+//! Tests of the fast path: cached flows behave like flows that the kernel forwards, and keep the same guarantees.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 mod churn;

@@ -1,4 +1,4 @@
-//! Switching the fast path on and off, its reports, and its life across agents.
+//! Tests of switching the fast path on and off, of its status reports, and of its behavior across agent restarts.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -27,7 +27,7 @@ fn a_network_that_is_off_leaves_the_node_alone() {
     for store in ["sqlite", "etcd", "gossip"] {
         let lab =
             Lab::up("t-fast", &["--nodes", "1", "--pods", "1", "--store", store, "--set", "fastPath=off"]);
-        // A file without the key keeps the stored value.
+        // Applying a file without the `fastPath` key keeps the stored value.
         lab.apply("default", "{preset: flannel, mtu: 1400}").ok();
         assert_eq!(
             lab.ask("n1", &["get", "clusternetwork", "default"])[0]["spec"]["fastPath"],
@@ -118,7 +118,7 @@ fn limits_of_other_programs_deactivate_the_cache() {
         assert!(reason(&bed).contains("chain FORWARD of table ip filter"), "{rule}: {}", reason(&bed));
         bed.n1.run("iptables-nft -F FORWARD");
     }
-    // The agent notices a limit, and its removal, without a query.
+    // The agent must notice that a rate limit is added or removed, even if no status request prompts it.
     let is_attached = || bed.n1.run("tc filter show dev eth0 ingress").contains("tartan_uplink");
     bed.n1.run("iptables-nft -A FORWARD -m limit --limit 5/second");
     wait_until("the cache is removed", TIMEOUT, || !is_attached());
@@ -148,7 +148,8 @@ fn removed_programs_return_unless_the_uplink_has_another_qdisc() {
     bed.assert_cached(&pair, &[&bed.n1]);
 }
 
-/// Earlier releases gave pods' links the qdisc `ingress`, which has no egress hook.
+/// Asserts that the agent converts pod links from earlier releases. Those links have the qdisc `ingress`, which has no egress
+/// hook.
 pub(crate) fn assert_old_links_are_converted(bed: &Testbed) {
     let link = bed.link_of(&bed.n1, &bed.a);
     bed.lab.end_agent("n1", Signal::SIGTERM);
@@ -214,8 +215,8 @@ fn killed_agents_lose_no_cached_packet() {
     }
 }
 
-/// A masqueraded connection does not survive the loss of its conntrack entry. With many pods, the new agent's programs are on
-/// some links long before they are on all.
+/// A masqueraded connection does not survive the loss of its conntrack entry. The test uses many pods, so that the restarted
+/// agent attaches its programs to the first links long before the last ones.
 #[test]
 fn a_restart_keeps_masqueraded_connections() {
     let lab = Lab::up("t-restart", &["--preset", "canal", "--nodes", "1", "--pods", "30"]);

@@ -1,4 +1,4 @@
-//! Cached packets equal those that the kernel forwards.
+//! Tests that the fast path produces the same packets as kernel forwarding.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -42,7 +42,8 @@ fn the_wire_sees_the_same_bytes() {
                 pair.client.send(b"the same").unwrap();
                 receive(&pair.server);
             }
-            // Only the cache sends no outer UDP checksum. After an invalidation, the kernel forwards one of the frames.
+            // Only frames from the cache have a zero outer UDP checksum. After an invalidation, the kernel forwards one of the
+            // frames.
             let (mut cached, mut others): (Vec<_>, Vec<_>) =
                 tap.frames_with(b"the same").into_iter().partition(|frame| frame[40..42] == [0, 0]);
             assert_eq!(cached.is_empty(), setting == "off");
@@ -166,7 +167,7 @@ fn datagrams_stay_in_order_when_their_flow_returns_to_the_cache() {
         }
     }
     assert!(bed.hits(&bed.n2) > bursts * 16, "the flow was not cached");
-    // Without the wait for a pause, most invalidations mix one burst.
+    // If a flow returned to the cache without waiting for a gap in its traffic, most invalidations would reorder one burst.
     assert!(mixed < INVALIDATIONS / 5, "{mixed} of {bursts} bursts were reordered");
 }
 
@@ -189,7 +190,7 @@ fn the_checksum_from_a_network_card_stays_right() {
             receive(&pair.client);
             let frame: String =
                 tap.frames_with(b"summed")[0].iter().map(|byte| format!("{byte:02x} ")).collect();
-            // The lease may end just before the program runs.
+            // Retry, because the cache entry may expire just before the program runs.
             let mut outcomes = (0..20).map(|_| {
                 pair.warm_up();
                 bed.n1.run_with(&command, &frame)

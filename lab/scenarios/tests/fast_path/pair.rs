@@ -1,4 +1,4 @@
-//! Two connected sockets, and traffic between them whose content is verified.
+//! A pair of connected sockets, with helpers that send data between them and verify it.
 
 use std::io::{Read, Write};
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use crate::host::{Host, MAX_DELAY};
 
 /// How long to wait for data that must arrive.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
-/// The ports that the policy of a testbed allows. Tests choose those from 7900 on themselves.
+/// The port range that the testbed's policy allows. Ports from 7900 up are reserved for tests that need a fixed port.
 pub(crate) const PORTS: (u16, u16) = (7000, 7999);
 pub(crate) const BOTH: [Type; 2] = [Type::STREAM, Type::DGRAM];
 
@@ -49,7 +49,7 @@ impl Pair {
         Pair::through(client, (server.address(family), port).into(), server, port, kind)
     }
 
-    /// Connects to `target`, which leads to `port` of the server.
+    /// Connects to `target`, which is routed or translated to `port` on the server.
     #[track_caller]
     pub(crate) fn through(client: &Host, target: SocketAddr, server: &Host, port: u16, kind: Type) -> Pair {
         let family = Family::of(target.ip());
@@ -80,7 +80,8 @@ impl Pair {
     pub(crate) fn warm_up(&self) {
         self.exchange(10, 100);
         if self.client.r#type().unwrap() == Type::STREAM {
-            // The agents relax the connection's conntrack entries first. `Testbed::assert_cached` waits for that.
+            // TCP is cached only after the agents relax the window check of its conntrack entries. `Testbed::assert_cached`
+            // waits for that.
             thread::sleep(Duration::from_millis(10));
             self.exchange(2, 100);
         }
@@ -91,8 +92,8 @@ impl Pair {
     pub(crate) fn exchange(&self, count: usize, size: usize) {
         let is_datagram = self.client.r#type().unwrap() == Type::DGRAM;
         for number in 0..count {
-            // Without a pause, datagrams move to the cache only after 10 ms (`MAX_WAIT_NS` in replay.h). That happens again after
-            // each invalidation, which a new neighbor can cause at any time.
+            // Without a gap in the traffic, a UDP flow moves to the cache only after 10 ms (`MAX_WAIT_NS` in replay.h). That
+            // delay recurs after each invalidation, which a new neighbor can cause at any time.
             if is_datagram {
                 thread::sleep(Duration::from_micros(300));
             }
@@ -122,7 +123,7 @@ pub(crate) fn stream(mut from: &Socket, mut to: &Socket, megabytes: usize) {
 }
 
 pub(crate) fn pattern(size: usize, seed: usize) -> Vec<u8> {
-    // The length of the period is prime, so that misplaced segments are noticed.
+    // The pattern repeats after a prime number of bytes, so that misplaced segments are detected.
     let period: Vec<u8> = (0..251).map(|at| (at * 7 + seed + 1) as u8).collect();
     let mut bytes = period.repeat(size.div_ceil(period.len()));
     bytes.truncate(size);

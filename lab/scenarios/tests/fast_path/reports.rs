@@ -1,4 +1,4 @@
-//! Tartan reports the faults that it cannot prevent.
+//! Tests that Tartan reports the faults that it cannot prevent.
 
 use std::net::TcpStream;
 use std::time::Duration;
@@ -28,7 +28,7 @@ fn on_an_underlay_that_needs_udp_checksums_the_kernel_encapsulates() {
         "bridge",
         "chain c { type filter hook forward priority 0; udp dport 8472 udp checksum 0 drop; }",
     );
-    // No agent is queried until all packets arrive again.
+    // Send no status request until all packets arrive again, so that the agents must recover unprompted.
     let all_arrive = |(from, to): (_, _)| {
         (0..50).for_each(|_| drop(socket2::Socket::send(from, b"x")));
         drain(to).len() == 50
@@ -61,7 +61,7 @@ fn a_damaged_datagram_without_its_own_checksum_is_dropped() {
     assert_eq!(drain(&pair.server), vec![b"aaaa"; 90]);
 }
 
-/// Needs a kernel with flowtables.
+/// Asserts that the agent reports a flowtable that bypasses policy. Needs a kernel with flowtables.
 pub(crate) fn assert_flowtables_are_reported(bed: &Testbed) {
     let flowtable = "flowtable f { hook ingress priority 0; devices = { eth0 }; }
         chain c { type filter hook forward priority 10; ct state established flow add @f; }";
@@ -79,7 +79,7 @@ pub(crate) fn assert_flowtables_are_reported(bed: &Testbed) {
     bed.n1.set_rules("inet", "");
 }
 
-/// Changes a limit of the whole machine.
+/// Asserts that the agent reports a full conntrack table. Changes `nf_conntrack_max`, which affects the whole machine.
 pub(crate) fn assert_a_full_table_is_reported(bed: &Testbed) {
     const LIMIT: &str = "/proc/sys/net/netfilter/nf_conntrack_max";
     let metrics_socket = bed.lab.file("n1", "metrics.sock");

@@ -1,4 +1,4 @@
-//! Policies, guards, encryption and other programs' rules hold for cached flows.
+//! Tests that policies, anti-spoofing guards, encryption and other programs' rules still apply to cached flows.
 
 use std::net::{IpAddr, SocketAddr};
 use std::thread::sleep;
@@ -34,7 +34,7 @@ fn tunneled(bed: &Testbed, pair: &Pair) -> Vec<u8> {
         .concat()
 }
 
-/// Refreshes a flow's entries, calls `send` repeatedly, and returns the number of datagrams that reach the server.
+/// Refreshes a flow's cache entries, calls `send` repeatedly, and returns the number of datagrams that reach the server.
 fn arrivals(pair: &Pair, send: impl Fn()) -> usize {
     pair.warm_up();
     (0..COPIES).for_each(|_| send());
@@ -49,7 +49,7 @@ pub(crate) fn assert_deny_cuts(bed: &Testbed) {
         denied.extend(BOTH.map(|kind| Pair::through(&bed.a, target, server, PORTS.1, kind)));
     }
     denied.iter().for_each(|pair| bed.assert_cached(pair, &[&bed.n1]));
-    // Fresh leases, so that only an invalidation can cut the flows in time.
+    // Start with new cache entries, so that the flows are cut by an invalidation and not by expiry.
     bed.nodes().iter().for_each(|node| drop(node.run("ip route add blackhole 198.51.100.1")));
     bed.nodes().iter().for_each(|node| drop(bed.status(node)));
     denied.iter().for_each(Pair::warm_up);
@@ -80,7 +80,7 @@ fn other_programs_rules_hold() {
     let pair = Pair::open(&bed.a, &bed.c, Family::Ipv4, Type::DGRAM);
     let port = pair.server_address().port();
     let is_cut = || pair.client.send(b"x").is_ok() && drain(&pair.server).is_empty();
-    // The input hook sees the outer packet, which the cache otherwise decapsulates before.
+    // The input hook must see the outer packet, although the cache normally decapsulates it before that hook.
     for (hook, port) in [("forward", port), ("input", VXLAN_PORT)] {
         pair.warm_up();
         bed.n2.set_rules(
@@ -91,7 +91,7 @@ fn other_programs_rules_hold() {
         assert!(is_cut(), "{hook}");
         bed.n2.set_rules("inet", "");
     }
-    // The kernel reports no changes of iptables-legacy, so they take effect when the lease ends.
+    // The kernel sends no notifications for iptables-legacy, so its changes take effect only when the cache entry expires.
     pair.warm_up();
     bed.n2.run(&format!("iptables-legacy -A FORWARD -p udp --dport {port} -j DROP"));
     sleep(Duration::from_millis(1020));
@@ -142,7 +142,8 @@ fn forged_packets_of_a_cached_flow_are_dropped() {
     }
 }
 
-/// A masqueraded pod could otherwise open the flow with a harmless VNI, and then send Tartan's to an address of a node.
+/// Without this check, a masqueraded pod could open a flow with a harmless VNI, and then send packets with Tartan's VNI to an
+/// address of a node.
 #[test]
 fn a_cached_flow_cannot_carry_forged_vxlan() {
     let bed = Testbed::new(FLANNEL);
@@ -158,7 +159,8 @@ fn a_cached_flow_cannot_carry_forged_vxlan() {
     }
 }
 
-/// Without ESP in the kernel, the flow takes the sleeve. `debian` repeats this with IPsec.
+/// Asserts that traffic between nodes is encrypted and that plain VXLAN is dropped. If the kernel lacks ESP, the flow uses the
+/// sleeve (the userspace tunnel). The `debian` module repeats this test with IPsec.
 pub(crate) fn assert_nothing_unencrypted_passes(bed: &Testbed) {
     let pair = Pair::open(&bed.a, &bed.c, Family::Ipv4, Type::DGRAM);
     pair.warm_up();
@@ -244,7 +246,7 @@ fn a_neighbor_invalidates_flows_only_if_they_use_its_old_mac_address() {
         bed.assert_cached(&pair, &[&bed.n1]);
         let set = |neighbor: &str, entry: &str| {
             bed.n1.run(&format!("ip neigh replace {neighbor} dev eth0 lladdr {entry}"));
-            // The agent handles the notification before it answers.
+            // The agent handles the neighbor notification before it answers this status request.
             bed.hits(&bed.n1)
         };
         let (peer, mac) = (bed.n2.address(Family::Ipv4).to_string(), Mac::from_bytes(bed.n2.mac("eth0")));

@@ -15,11 +15,11 @@ pub(crate) const CANAL: &str = "--preset canal";
 pub(crate) const BRIDGED_CANAL: &str = "--preset canal --set attachment=bridge";
 pub(crate) const FLANNEL: &str = "--preset flannel";
 pub(crate) const CALICO: &str = "--preset calico";
-/// The port of the pod behind the Service, and the Service's port on the nodes.
+/// The port of the Service's backend pod. `NODE_PORT` is the Service's port on the nodes.
 pub(crate) const TARGET_PORT: u16 = PORTS.0;
 pub(crate) const NODE_PORT: u16 = 30080;
 
-/// The pods `a` and `b` are on the node `n1`, and `c` and `d` are on `n2`.
+/// A lab with two nodes. The pods `a` and `b` are on the node `n1`, and `c` and `d` are on `n2`.
 pub(crate) struct Testbed {
     pub(crate) lab: Lab,
     pub(crate) n1: Host,
@@ -65,7 +65,7 @@ impl Testbed {
         [&self.n1, &self.n2]
     }
 
-    /// Waits until the pods' links have the cache. With nftables guards, new links get it after a delay.
+    /// Waits until the cache's programs are attached to the pods' links. With nftables guards, they are attached after a delay.
     pub(crate) fn wait_for_pod_links(&self) {
         for (node, pod) in
             [(&self.n1, &self.a), (&self.n1, &self.b), (&self.n2, &self.c), (&self.n2, &self.d)]
@@ -116,7 +116,7 @@ impl Testbed {
         self.status(node)["hits"].as_u64().unwrap()
     }
 
-    /// Adds a Service with the pod `c`, as kube-proxy's nftables mode writes it.
+    /// Adds the NAT rules that kube-proxy's nftables mode would write for a Service with the backend pod `c`.
     pub(crate) fn add_service(&self) {
         let [ipv4, ipv6] = Family::ALL.map(|family| self.c.address(family));
         let [service_ipv4, service_ipv6] = Family::ALL.map(|family| service(family).ip());
@@ -138,7 +138,8 @@ impl Testbed {
         }
     }
 
-    /// Without offloads, packets are segmented and checksummed before they leave a node, and their checksums are verified.
+    /// Turns the underlay's offloads `on` or `off`. Without offloads, packets are segmented and checksummed before they leave a
+    /// node, and the receiver verifies their checksums.
     pub(crate) fn set_offloads(&self, state: &str) {
         let command = |link| format!("ethtool -K {link} tx {state} rx {state} tso {state}");
         self.nodes().iter().for_each(|node| drop(node.run(&command("eth0"))));
@@ -175,7 +176,7 @@ impl Testbed {
         }
     }
 
-    /// Sends verified TCP and UDP in both directions, which these nodes must cache.
+    /// Sends and verifies TCP and UDP traffic in both directions, and asserts that `nodes` cache it.
     #[track_caller]
     pub(crate) fn assert_carried(&self, nodes: &[&Host], open: impl Fn(Type) -> Pair) {
         for kind in BOTH {
@@ -188,7 +189,7 @@ impl Testbed {
         }
     }
 
-    /// Does the same from the pod `a` to the pod `c` and to its Service, in both families.
+    /// Runs `assert_carried` from the pod `a` to the pod `c`, directly and through its Service, over IPv4 and IPv6.
     #[track_caller]
     pub(crate) fn assert_carried_across(&self, nodes: &[&Host]) {
         self.add_service();

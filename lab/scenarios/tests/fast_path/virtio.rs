@@ -17,14 +17,14 @@ use crate::host::Host;
 use crate::pair::{BOTH, next_port, pattern, socket};
 use crate::testbed::service;
 
-/// Tell a machine its number, 1 or 2, and whether its card has offloads.
+/// Environment variables that give a virtual machine its number (1 or 2), and specify whether its network card has offloads.
 const NUMBER: &str = "TARTAN_VIRTIO_NUMBER";
 const OFFLOADS: &str = "TARTAN_VIRTIO_OFFLOADS";
-/// The address at which the second machine waits for the first.
+/// The address on which the second machine listens for the first machine's control connection.
 const MEETING: &str = "192.0.2.2:7000";
 const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Starts the agent and a pod, and prints the CNI result.
+/// A shell script that starts the agent and a pod, and prints the CNI result.
 const START: &str = r#"
 ip address add 192.0.2.$NUMBER/24 dev eth0
 ip link set eth0 up
@@ -47,7 +47,7 @@ echo "$result"
 #[ignore = "minutes: cargo xtask soak"]
 fn two_machines_exchange_data() {
     let cache = Cache::of_user().unwrap();
-    // The wire disappears with this thread's network namespace.
+    // The bridge is deleted together with this thread's network namespace.
     unshare(CloneFlags::CLONE_NEWNET).unwrap();
     own_host("wire").run(
         "ip link add wire up type bridge

@@ -1,4 +1,4 @@
-//! The link between a router and its peers, and what they announce.
+//! The link between the router under test and its BGP peers, and the routes that the peers announce.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
@@ -15,24 +15,24 @@ use tartan_kernel::netns;
 use tartan_model::{Cidr, Family};
 use tartan_scenarios::inside;
 
-/// The peers, and how many routes each of them announces.
+/// Number of peers, and number of routes that each peer announces.
 pub(crate) const PEERS: usize = 10;
 pub(crate) const ROUTES: usize = 100_000;
-/// Prefixes that have their attributes in common.
+/// Number of prefixes that share the same path attributes.
 const SHARED: usize = 5;
-/// The router's address and AS.
+/// The router's address and AS number.
 pub(crate) const ROUTER: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 1));
 pub(crate) const ROUTER_AS: u32 = 65001;
 
-/// The address and the AS of a peer.
+/// Returns the address and the AS number of a peer.
 pub(crate) fn source(peer: usize) -> (Ipv4Addr, u32) {
     (Ipv4Addr::new(10, 9, 0, 201 + peer as u8), 65100 + peer as u32)
 }
 
-/// A namespace for the router, and one for all peers. They go with this.
+/// Two connected network namespaces: one for the router, and one for all peers. Both are deleted on drop.
 pub(crate) struct Link([String; 2]);
 
-/// The messages of a peer, made before the clock starts.
+/// A peer's UPDATE messages, encoded before the measurement starts.
 pub(crate) struct Feed(Vec<u8>);
 
 impl Link {
@@ -47,14 +47,14 @@ impl Link {
         link
     }
 
-    /// Prepares a command that runs beside the router.
+    /// Returns a command that runs in the router's namespace.
     pub(crate) fn command(&self, words: &[&str]) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.0[0]]).args(words).stderr(Stdio::null());
         command
     }
 
-    /// Begins a session from each peer, as soon as the router listens.
+    /// Establishes a session from each peer, as soon as the router listens.
     pub(crate) fn connect(&self) -> Vec<TcpStream> {
         let peers: PathBuf = Path::new(netns::DIRECTORY).join(&self.0[1]);
         inside(&peers, || (0..PEERS).map(begin).collect())
@@ -68,7 +68,7 @@ impl Drop for Link {
 }
 
 impl Feed {
-    /// All peers announce the same prefixes, or each others.
+    /// Encodes a peer's routes. If `is_same` is true, all peers announce the same prefixes. Otherwise each has its own.
     pub(crate) fn new(peer: usize, is_same: bool) -> Feed {
         let (address, asn) = source(peer);
         let first = if is_same { 0 } else { peer * ROUTES };
@@ -93,12 +93,12 @@ impl Feed {
     }
 }
 
-/// The /24 of this number, counted from 20.0.0.0.
+/// Returns the /24 prefix with this index, counting from 20.0.0.0.
 fn prefix(number: usize) -> Cidr {
     Cidr::containing(Ipv4Addr::from((20 << 24) + number as u32 * 256).into(), 24).expect("a prefix")
 }
 
-/// Begins a session, as soon as the router wants one.
+/// Establishes a session, retrying until the router accepts it.
 fn begin(peer: usize) -> TcpStream {
     let start = Instant::now();
     loop {
@@ -129,7 +129,7 @@ fn greet(peer: usize) -> io::Result<TcpStream> {
         received.extend(byte);
         match Frame::read(&received).expect("a message").map(|frame| frame.message) {
             Some(Message::Keepalive) => return Ok(stream),
-            // Its OPEN.
+            // Skip the router's OPEN message.
             Some(_) => received.clear(),
             None => {}
         }

@@ -1,11 +1,11 @@
-//! What a BGP speaker needs to take in a million routes, beside BIRD with the same bytes. Run by `cargo xtask bench`; the
-//! table between the marks is what it keeps.
+//! Measures the CPU time and memory that the BGP speaker needs to import a million routes, compared with BIRD on the same
+//! input. `cargo xtask bench` runs it, and keeps the table that is printed between the `BENCH-` markers.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 mod feed;
@@ -19,16 +19,16 @@ use tartan_scenarios::{lock, wait_until};
 use feed::{Feed, Link, PEERS, ROUTES};
 use routers::{Bird, Router, Speaker};
 
-/// How often each of the two takes a feed in, one after the other.
+/// Number of measurements of each router. The two routers take turns.
 const ROUNDS: usize = 3;
-/// BIRD needs 5 s on a machine that does other things, too.
+/// Maximum time to import all routes. BIRD needs 5 s on a machine that also has other load.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// What a router used for a feed.
+/// The resources that a router used to import the routes.
 struct Use {
-    /// Routes for a second of CPU time. Others on the machine have no part in it, unlike in those for a second.
+    /// Routes per second of CPU time. Unlike wall-clock time, CPU time does not depend on other load on the machine.
     rate: f64,
-    /// Bytes of resident memory for a route.
+    /// Bytes of resident memory per route.
     bytes: f64,
 }
 
@@ -74,14 +74,14 @@ fn feeds() {
     println!("BENCH-END");
 }
 
-/// The speaker that [`Speaker::start`] measures: a process of its own.
+/// Entry point of the separate speaker process that [`Speaker::start`] starts.
 #[test]
 #[ignore = "started by `feeds`"]
 fn speaker() {
     routers::speak_if_asked();
 }
 
-/// Feeds a router that has just started, and ends it.
+/// Sends all routes to a newly started router, measures its resource use, and stops it.
 fn take_in(link: &Link, feeds: &[Feed], mut router: impl Router) -> Use {
     let mut streams = link.connect();
     let (time, memory) = (cpu(router.pid()), resident_kib(router.pid()));
@@ -91,7 +91,7 @@ fn take_in(link: &Link, feeds: &[Feed], mut router: impl Router) -> Use {
         }
     });
     let total = PEERS * ROUTES;
-    wait_until("all routes are taken in", PATIENCE, || router.count() >= total);
+    wait_until("all routes are imported", PATIENCE, || router.count() >= total);
     let (time, memory) = (cpu(router.pid()) - time, resident_kib(router.pid()) - memory);
     Use { rate: total as f64 / time.as_secs_f64(), bytes: memory as f64 * 1024.0 / total as f64 }
 }

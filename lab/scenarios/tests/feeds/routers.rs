@@ -1,4 +1,4 @@
-//! The two routers: BIRD, and this project's speaker without an agent around it.
+//! The two routers under test: BIRD, and Tartan's BGP speaker running without an agent.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,13 +13,13 @@ use tempfile::TempDir;
 
 use crate::feed::{Link, PEERS, ROUTER, ROUTER_AS, source};
 
-/// Set for the process that is to be the speaker.
+/// Environment variable that tells the child process to run the speaker.
 const SPEAKER: &str = "TARTAN_FEEDS_SPEAKER";
 
-/// A router in a process of its own, which ends with this.
+/// A router that runs in a separate process, which is killed on drop.
 pub(crate) trait Router {
     fn pid(&self) -> i32;
-    /// How many routes it has taken in.
+    /// Returns the number of routes that the router has received.
     fn count(&mut self) -> usize;
 }
 
@@ -66,7 +66,7 @@ impl Router for Bird {
 }
 
 impl Speaker {
-    /// Starts this program again, so that only the speaker is measured.
+    /// Runs the speaker in a new process of this test binary, so that only the speaker is measured.
     pub(crate) fn start(link: &Link) -> Speaker {
         let program = std::env::current_exe().unwrap().display().to_string();
         let mut command = link.command(&[&program, "--exact", "speaker", "--ignored", "--nocapture"]);
@@ -87,7 +87,7 @@ impl Router for Speaker {
         loop {
             let mut line = String::new();
             assert!(self.answers.read_line(&mut line).unwrap() > 0, "the speaker has ended");
-            // The test harness writes lines of its own, and its words in front of the first answer.
+            // The test harness prints its own lines, and also text in front of the first answer.
             if let Some(count) = line.split_whitespace().last().and_then(|word| word.parse().ok()) {
                 return count;
             }
@@ -108,8 +108,7 @@ impl Drop for Process {
     }
 }
 
-/// Runs the speaker in this process if that was started for it. Each line on the standard input asks for the number of
-/// routes.
+/// Runs the speaker if the [`SPEAKER`] variable is set. For each line on standard input, prints the number of received routes.
 pub(crate) fn speak_if_asked() {
     if std::env::var_os(SPEAKER).is_none() {
         return;

@@ -1,4 +1,4 @@
-//! What the flow log leaves outside the agent: its history, a file of records, and metrics.
+//! Tests of the data that the flow log exports: the saved history, the file of records, and metrics.
 
 use std::fs;
 use std::net::{SocketAddr, TcpStream};
@@ -97,7 +97,7 @@ fn records_and_counters_reach_collectors_and_outlive_the_history() {
     assert!(suggest(&["--flows", file.to_str().unwrap()]).ok().stdout.contains("port: 7000"));
     assert_eq!(suggest(&["--flows", lab.file("n1", "tartand.toml").to_str().unwrap()]).code, 2);
 
-    // The agent goes on without space on the disk, and says so.
+    // When the disk is full, the agent keeps running and reports a condition.
     fs::remove_file(&file).and_then(|()| std::os::unix::fs::symlink("/dev/full", &file)).unwrap();
     wait_until("the agent warns", TIMEOUT, || {
         bed.in_client(|| bed.exchange(Type::STREAM, 0, server, 1, 100));

@@ -23,7 +23,7 @@ pub(crate) struct Ui {
 }
 
 impl Ui {
-    /// `agents` are the flags that select the agents.
+    /// Starts `tartan ui`. `agents` holds the flags that select the agents to query.
     pub(crate) fn start(agents: &[&str]) -> Ui {
         let mut command = Command::new(programs().join("tartan"));
         let mut process =
@@ -205,7 +205,7 @@ impl Browser {
 }
 
 impl Drop for Browser {
-    /// Lets Chromium end its child processes.
+    /// Asks Chromium to close, so that it stops its child processes.
     fn drop(&mut self) {
         self.session = Value::Null;
         if self.send("Browser.close", json!({})).is_ok() {

@@ -1,4 +1,4 @@
-//! A new record begins when a flow's pod or verdict changes, and answers name what the log has missed.
+//! Tests that a new record begins when a flow's pod or verdict changes, and that queries report gaps in the log.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, UdpSocket};
@@ -12,7 +12,7 @@ use tartan_scenarios::{Container, Lab, holds_within, inside, wait_until};
 
 use crate::testbed::{PORT, TIMEOUT, Testbed, flows, flush_conntrack, set, tartan, wait_until_active};
 
-/// Waits until the log's records for [`PORT`] are these, each as its pods, its verdict and the bytes that were sent.
+/// Waits until the records for [`PORT`] equal `expected`. Each row is the source pod, destination pod, verdict and bytes sent.
 #[track_caller]
 fn assert_records(lab: &Lab, expected: &Value) {
     let row = |flow: &Value| {
@@ -24,7 +24,7 @@ fn assert_records(lab: &Lab, expected: &Value) {
     assert_eq!(records(), *expected);
 }
 
-/// Sends datagrams of 100 bytes with their headers.
+/// Sends datagrams of 100 bytes each, including the IP and UDP headers.
 fn send(socket: &UdpSocket, to: IpAddr, count: usize) {
     for _ in 0..count {
         socket.send_to(&[0; 72], (to, PORT)).unwrap();

@@ -1,4 +1,4 @@
-//! `tartan flows` for several nodes, and the setting `flowLog`.
+//! Tests of `tartan flows` across several nodes, and of the `flowLog` setting.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -69,7 +69,8 @@ fn machines_are_reached_through_ssh() {
     );
     let ssh = directory.path().join("ssh");
     fs::write(directory.path().join("script"), script).unwrap();
-    // A file that this process has open for writing could not be executed by a child that another thread starts.
+    // Copy the script with `cp`. If this process opened the executable for writing, a child forked by another thread could
+    // inherit the descriptor, and executing the file would fail with ETXTBSY.
     run_command(Command::new("cp").arg(directory.path().join("script")).arg(&ssh)).ok();
     fs::set_permissions(&ssh, fs::Permissions::from_mode(0o755)).unwrap();
     let tartan = |words: &str| {
@@ -93,7 +94,7 @@ fn machines_are_reached_through_ssh() {
     with_default_hosts("version");
     assert!(tartan("flows --port 7000 --ssh n1").stderr.contains("add --ssh HOST... or set TARTAN_SSH"));
 
-    // The other commands answer for all hosts, and for a whole lab, in the same way.
+    // The other commands also accept `--ssh` and `--lab`, and answer for every node.
     bed.lab.wait_until_healthy(&["n1", "n2"]);
     for target in ["--ssh n1 n2".to_owned(), format!("--lab {}", bed.lab.name())] {
         for verb in ["status", "peers", "endpoints", "routes", "denied", "check connectivity"] {
@@ -150,7 +151,7 @@ fn follow_prints_new_connections_and_then_their_ends() {
     assert_eq!(next(), (10_002, true));
     bed.in_client(|| bed.exchange(Type::STREAM, 10_003, server, 1, 100));
     assert_eq!(next(), (10_003, true));
-    // A frozen agent answers late, for a later period than the one that was asked for.
+    // A frozen agent answers late, so its answer covers a later period than the one requested.
     let agents = ["n1", "n2"].map(|node| Pid::from_raw(bed.lab.agent(node)));
     agents.iter().for_each(|agent| kill(*agent, Signal::SIGSTOP).unwrap());
     bed.in_client(|| bed.exchange(Type::STREAM, 10_005, server, 1, 100));
@@ -172,7 +173,7 @@ fn the_flow_log_can_be_switched_off_and_on() {
     assert_eq!((accounting().trim(), active()), ("1", 1.0));
     set(&bed.lab, "flowLog", false);
     assert_eq!((accounting().trim(), active()), ("0", 0.0));
-    // From now on, the sysctl belongs to the administrator again.
+    // While the flow log is off, the agent must not overwrite the administrator's value of the sysctl.
     bed.lab.on_node("n1", &["sh", "-c", "echo 1 >/proc/sys/net/netfilter/nf_conntrack_acct"]);
     bed.lab.configure("n1", "# restarted");
     bed.lab.wait_until_healthy(&["n1"]);

@@ -1,4 +1,4 @@
-//! The way from no policies to default deny, on the demo.
+//! Tests the migration of the demo cluster from no policies to default deny.
 
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
@@ -22,7 +22,8 @@ fn connects(lab: &Lab, pod: &str, server: &str, port: u16) -> bool {
     })
 }
 
-/// Returns the demo without policies. A job has connected once and is gone, and all agents have restarted since.
+/// Returns the demo lab without policies. A short-lived pod has connected once and been removed, and then all agents have
+/// restarted.
 fn observed_shop() -> Lab {
     let lab = demo(&[]);
     assert_eq!(tartan(&lab, &["get", "netpol", "-A", "-o", "json"]).json().as_array().unwrap().len(), 3);
@@ -123,7 +124,7 @@ fn the_shop_reaches_default_deny_without_a_failed_connection() {
     assert!(!tartan(&lab, &["denied", "--staged"]).ok().stdout.contains("observed traffic"));
     assert!(tartan(&lab, &["policy", "promote"]).ok().stdout.ends_with("shop/default-deny enforced\n"));
     assert_eq!(tartan(&lab, &["get", "sknp", "-o", "json"]).json(), json!([]));
-    // An unanswered connection shows after three seconds.
+    // A connection is reported as unanswered only after three seconds.
     std::thread::sleep(Duration::from_secs(4));
     let recent = flows(&lab, &["--since", &format!("{}ms", start.elapsed().as_millis())]);
     let is_enforced = |flow: &&Value| flow["policy"].as_str().is_some_and(|it| it.ends_with("-observed"));
@@ -135,7 +136,7 @@ fn the_shop_reaches_default_deny_without_a_failed_connection() {
     };
     assert_eq!(recent.iter().find(has_failed), None);
 
-    // A new workload is isolated until one command allows what it has tried.
+    // A new workload is isolated, until `policy suggest --allow-denied` allows the connections that it has attempted.
     add_pod(&lab, "search", &[]);
     let attempts = || {
         [("shop/catalog-1", 3550), ("platform/redis-1", 6379)]

@@ -1,4 +1,4 @@
-//! The flow log while one core opens connections as fast as it can, and what the log costs.
+//! Tests the flow log while one core opens connections as fast as it can, and measures the log's overhead.
 
 use std::io::{Read, Write};
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use tartan_scenarios::{Container, figures};
 
 use crate::testbed::{Testbed, bound, enter, flows, flush_conntrack, set, tartan};
 
-/// The limits in docs/limits.md: the log's own memory, and that during a query.
+/// The memory limits from docs/limits.md: for the flow log alone, and during a query.
 const MAX_LOG_KIB: u64 = 32_000;
 const MAX_QUERY_KIB: u64 = 100_000;
 
@@ -30,7 +30,7 @@ fn flood(bed: &Testbed, is_done: impl Fn(usize) -> bool) -> usize {
     count
 }
 
-/// Runs a function while one thread floods. Returns its result, and the connections per second.
+/// Calls `run` while another thread opens connections as fast as it can. Returns the result, and the connections per second.
 fn during_flood<T>(bed: &Testbed, run: impl FnOnce() -> T) -> (T, f64) {
     let (is_done, start) = (AtomicBool::new(false), Instant::now());
     thread::scope(|scope| {
@@ -52,7 +52,7 @@ fn peak_kib(pid: i32) -> u64 {
         .unwrap()
 }
 
-/// Sends one datagram to each of many ports of the server, so that each is a new kind of connection.
+/// Sends one datagram to each server port in `ports`, so that each needs its own entry in the flow summary.
 fn scan(bed: &Testbed, ports: std::ops::Range<u16>) {
     let socket = bound(Type::DGRAM, SocketAddr::new(bed.client(Family::Ipv4), 0));
     for port in ports {
@@ -84,7 +84,8 @@ fn memory_is_bounded_and_lost_events_are_counted() {
     );
     assert!(logged < MAX_LOG_KIB && queried < MAX_QUERY_KIB && run.stdout.lines().count() > 32_768);
 
-    // A stopped agent reads nothing, so its buffer, which holds fewer than 10,000 starts, overflows.
+    // A stopped agent reads no events, so its socket buffer overflows. The buffer holds fewer than 10,000 new-connection
+    // events.
     let before = lost();
     kill(Pid::from_raw(agent), Signal::SIGSTOP).unwrap();
     bed.in_client(|| scan(&bed, 30_000..60_000));
@@ -98,7 +99,7 @@ fn memory_is_bounded_and_lost_events_are_counted() {
     assert!(reported >= after, "{note}");
 }
 
-/// Returns the median of each setting's samples: off, on, and off again as a control. The settings take turns.
+/// Returns the median of `measure` with the flow log off, on, and off again as a control. The three settings take turns.
 fn compare(bed: &Testbed, rounds: usize, mut measure: impl FnMut() -> Vec<Duration>) -> [f64; 3] {
     let mut samples: [Vec<Duration>; 3] = Default::default();
     for turn in 0..3 * rounds {

@@ -1,10 +1,10 @@
-//! The flow log: its records, its limits, the commands that read it, and the page.
+//! Tests of the flow log: its records, its limits, the commands that read it, and the web UI.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 mod archive;

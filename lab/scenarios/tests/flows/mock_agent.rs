@@ -1,4 +1,5 @@
-//! An agent's socket with a made-up flow log, for clusters that are too large for a lab and names that no real agent accepts.
+//! A mock agent socket that serves a synthetic flow log. It simulates clusters that are too large for a lab, and names that no
+//! real agent accepts.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
@@ -79,7 +80,7 @@ const WORKLOADS: [(&str, u16); 10] = [
     ("admin", 8443),
     ("object-storage-proxy", 9000),
 ];
-/// The calls within each namespace, by index.
+/// The connections within each namespace, as indexes of the client and the server in [`WORKLOADS`].
 const CALLS: [(usize, usize); 11] =
     [(0, 1), (0, 5), (8, 1), (1, 4), (1, 5), (1, 6), (3, 6), (2, 6), (2, 4), (7, 4), (2, 9)];
 
@@ -89,7 +90,8 @@ pub(crate) struct MockAgent {
 }
 
 impl MockAgent {
-    /// Answers queries of the flow log with a report, of whose records it applies only the limit and the namespace.
+    /// Starts a mock agent that answers flow log queries with `report`. Of a query's filters, it applies only the limit and the
+    /// namespace.
     pub(crate) fn start(report: FlowReport) -> MockAgent {
         let agent =
             MockAgent { directory: tempfile::tempdir().unwrap(), report: Arc::new(Mutex::new(report)) };
@@ -217,7 +219,8 @@ pub(crate) fn add_connection(report: &mut FlowReport, parties: [usize; 2], port:
     });
 }
 
-/// Returns a cluster of 50 namespaces with 500 workloads. Each namespace calls two others, and a few calls are denied.
+/// Returns a cluster of 50 namespaces with 500 workloads. Each namespace connects to two others, and a few connections are
+/// denied.
 pub(crate) fn large_cluster() -> FlowReport {
     let mut report = empty_report();
     for (team, (name, _)) in TEAMS.iter().flat_map(|team| WORKLOADS.map(|workload| (team, workload))) {
@@ -239,7 +242,8 @@ pub(crate) fn large_cluster() -> FlowReport {
     report
 }
 
-/// Returns one namespace with 45 workloads, and a Prometheus that calls all of them. One call is denied, and one is refused.
+/// Returns one namespace with 45 workloads, and a Prometheus that scrapes all of them. One connection is denied, and one is
+/// refused.
 pub(crate) fn large_namespace() -> FlowReport {
     let mut report = empty_report();
     let (services, stores) =

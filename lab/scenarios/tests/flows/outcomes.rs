@@ -1,4 +1,4 @@
-//! How connections end, and which of them `policy suggest` must not learn from.
+//! Tests the outcomes of connections, and which connections `policy suggest` must ignore.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -16,7 +16,7 @@ use crate::testbed::{PORT, TIMEOUT, Testbed, flows, flush_conntrack, tartan};
 const OPEN: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: open}, spec: {podSelector: {}, ingress: [{}]}}";
 
 fn attempt(bed: &Testbed, server: SocketAddr) {
-    // The log orders connections by their start in milliseconds, so no two may start in the same one.
+    // The log orders connections by their start time in milliseconds, so no two may start in the same millisecond.
     std::thread::sleep(Duration::from_millis(2));
     bed.in_client(|| assert!(TcpStream::connect_timeout(&server, Duration::from_millis(200)).is_err()));
 }
@@ -95,7 +95,7 @@ fn probes_and_reversed_connections_get_no_rule_and_published_ports_stay_open() {
     assert_eq!(flows(&bed.lab, &["--port", "55294"])[0]["incidental"], true);
     drop((client, server));
 
-    // As with a NodePort, n1 forwards a visitor to the pod on n2, and masquerades it.
+    // As with a NodePort, n1 forwards an external client to the pod on n2, and masquerades the connection.
     let (pod, node) = (bed.server(Family::Ipv4).ip(), tartan_scenarios::Place::node(&bed.lab, "n1").address);
     let rules = format!(
         "table ip port {{ chain in {{ type nat hook prerouting priority dstnat; tcp dport 30080 dnat to {pod}:8082; }}; \

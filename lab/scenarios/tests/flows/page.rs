@@ -1,4 +1,4 @@
-//! The page of `tartan ui`, in Chromium.
+//! Tests the web page of `tartan ui` in Chromium.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -45,7 +45,7 @@ fn the_demo_can_be_explored_with_mouse_and_keyboard() {
     assert_eq!(browser.eval("[all('.edge.allowed').length, all('.edge.denied').length]"), json!([11, 1]));
     assert_no_overlap(&mut browser);
 
-    // A denied edge leads to its rule, to the label that did not match, and to a policy that works.
+    // Clicking a denied edge shows the rule, the label that did not match, and a policy that would allow the connection.
     browser.click(".edge.denied .stop");
     browser.wait_for("all('#details pre').length");
     let [reason, mismatch, policy] =

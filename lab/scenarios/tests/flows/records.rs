@@ -1,4 +1,4 @@
-//! Each connection has one record, with the right pods, verdict and bytes.
+//! Tests that each connection has exactly one record, with the right pods, verdict and byte counts.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -17,9 +17,9 @@ use crate::testbed::{
 };
 
 const ETHERNET_HEADER: u64 = 14;
-/// Each connection has its own port, below those that the kernel assigns.
+/// First client port. Each connection has its own port, below the kernel's ephemeral range.
 const FIRST_PORT: u16 = 10_000;
-/// Fewer than the kernel's rate limit lets through at once.
+/// Number of denied connections to make. It is below the burst size of the kernel's rate limit for logging denials.
 const DENIED: u16 = 40;
 
 /// A connection, and the IP bytes that the client's interface counted during it.
@@ -52,7 +52,8 @@ fn measure(bed: &Testbed, each: usize, measured: &mut BTreeMap<u16, Measured>) {
             let port = FIRST_PORT + u16::try_from(measured.len()).unwrap();
             let target = if through_service { service(family) } else { bed.server(family) };
             let before = interface_bytes();
-            // 1 % of the smallest connection exceeds the few neighbor and multicast reports that the interface may count too.
+            // The interface may also count a few neighbor discovery and multicast packets. Send enough data that these stay
+            // below the 1 % tolerance.
             let count = if each > 100 { 24 } else { 160 };
             bed.exchange(kind, port, target, count + number % 7, 1100 + number % 101);
             let after = interface_bytes();
@@ -113,7 +114,7 @@ fn cached_bytes(bed: &Testbed) -> u64 {
 
 fn assert_accurate(options: &str, each: usize, decision: &Value) -> Testbed {
     let (bed, mut measured) = (Testbed::new(options), BTreeMap::new());
-    // With nftables guards, a new pod gets the flow cache after a delay, and adding it can drop a packet.
+    // With nftables guards, the flow cache is attached to a new pod after a delay, and attaching it can drop a packet.
     wait_until("both pods have the flow cache", TIMEOUT, || {
         let is_cached = |node| bed.lab.ask(node, &["explain", "client", "server:7000"])["fast_path"] == true;
         ["n1", "n2"].into_iter().all(is_cached) || decision[3] == "sleeve"
@@ -171,7 +172,7 @@ fn connections_are_recorded_on_debian() {
 }
 
 #[test]
-#[ignore = "runs in a virtual machine, by the test above"]
+#[ignore = "started in a virtual machine by the test above"]
 fn inside_debian() {
     assert_denials_are_recorded(&assert_accurate(
         "--preset canal",
@@ -190,7 +191,7 @@ fn assert_denials_are_recorded(bed: &Testbed) {
             let socket = bound(kind, SocketAddr::new(bed.client(family), 5000 + number));
             socket.set_nonblocking(true).unwrap();
             let target = SocketAddr::new(bed.server(family).ip(), 22).into();
-            // A TCP socket reports that it is still connecting. Two datagrams are one connection.
+            // A nonblocking TCP socket fails with EINPROGRESS, which is ignored. The two UDP datagrams count as one connection.
             socket.connect(&target).and_then(|()| socket.send(b"one")).and_then(|_| socket.send(b"two")).ok();
         }
     });
@@ -257,7 +258,7 @@ fn a_pod_that_takes_over_an_address_is_not_blamed_for_earlier_connections() {
     }
     assert_eq!(clients(&["--pod", "second"]), json!(["second"]));
     lab.lab(&["pod", "rm", "filler0"]).ok();
-    // A new agent finds only the second connection, because the first one was deleted with its pod.
+    // A restarted agent finds only the second connection in conntrack, because the first was deleted with its pod.
     let restart = |node| {
         lab.lab(&["fault", "add", "kill", node]).ok();
         lab.lab(&["fault", "clear"]).ok();
@@ -266,10 +267,10 @@ fn a_pod_that_takes_over_an_address_is_not_blamed_for_earlier_connections() {
     restart("n1");
     assert_eq!(clients(&["--node", "n1"]), json!(["second"]));
     assert_eq!(clients(&["--node", "n2"]), json!(["first", "second"]));
-    wait_until("n2 has deleted it, too", TIMEOUT, || {
+    wait_until("n2 has also deleted the first connection", TIMEOUT, || {
         lab.on_node("n2", &["conntrack", "-L", "-p", "tcp", "--dport", "80"]).lines().count() == 1
     });
-    // The other node knows since when that pod has had the address.
+    // The remote node also knows when the second pod received the address.
     restart("n2");
     assert_eq!(clients(&["--node", "n2"]), json!(["second"]));
     ["n1", "n2"].into_iter().for_each(|node| flush_conntrack(&lab, node));

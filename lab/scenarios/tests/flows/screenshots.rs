@@ -1,4 +1,4 @@
-//! Takes screenshots of the page for review and for the README, and measures how quickly the page responds.
+//! Takes screenshots of the web UI for review and for the README, and measures how quickly the page responds.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use crate::suggestions::demo;
 
 const MAX_RESPONSE: Duration = Duration::from_secs(1);
 
-/// Writes to `target/screenshots`.
+/// Also writes a screenshot of each view to `target/screenshots`.
 #[test]
 #[ignore = "measures time: cargo xtask soak"]
 fn the_page_responds_within_a_second() {
@@ -19,9 +19,9 @@ fn the_page_responds_within_a_second() {
     let (lab, agent) = (demo(&[]), MockAgent::start(large_cluster()));
     let (small, large) = (Ui::start(&["--lab", lab.name()]), Ui::start(&["--socket", &agent.socket()]));
     let mut browser = Browser::start();
-    // The page notes if it has less than a minute of data.
+    // The page shows a notice while it has less than a minute of data.
     std::thread::sleep(Duration::from_secs(60));
-    // The browser's own start is not measured.
+    // Load the page once first, so that the browser's startup time is not measured.
     browser.open(&small.url);
     browser.wait_for("all('.box').length");
     let views = [

@@ -1,4 +1,4 @@
-//! `tartan policy suggest` and `tartan policy lint --unused`, on the demo.
+//! Tests `tartan policy suggest` and `tartan policy lint --unused` on the demo cluster.
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpStream};
@@ -10,13 +10,13 @@ use tartan_scenarios::{Lab, inside, wait_until};
 
 use crate::testbed::{TIMEOUT, flows, tartan};
 
-/// The number of the demo's workload pairs and ports, with the denied one.
+/// Number of distinct combinations of client, server and port in the demo, including the denied one.
 const EDGES: usize = 20;
 
 /// Brings up the demo, and waits until all its connections have occurred.
 pub(crate) fn demo(options: &[&str]) -> Lab {
     let lab = Lab::up("t-demo", &[&["--demo"], options].concat());
-    // A client may start before its server listens.
+    // A client may start before its server listens, so count only connections that were denied or received data.
     let has_occurred = |sum: &&Value| sum["verdict"] == "denied" || sum["bytes_received"].as_u64() > Some(60);
     wait_until("all connections have occurred", TIMEOUT, || {
         flows(&lab, &["--summary"]).iter().filter(has_occurred).count() == EDGES
@@ -36,7 +36,7 @@ fn edges<'a>(flows: impl IntoIterator<Item = &'a Value>) -> BTreeSet<String> {
 #[test]
 fn suggested_policies_keep_observed_connections_and_deny_others() {
     let lab = demo(&["--family", "dual"]);
-    // The shopper has never called the cart, and no policy of the demo forbids it.
+    // The shopper has never connected to the cart, and no policy of the demo forbids it.
     let reaches = |pod: &str, server: &str, port| {
         let connects = |address| {
             TcpStream::connect_timeout(&SocketAddr::new(address, port), Duration::from_secs(1)).is_ok()
@@ -69,7 +69,7 @@ fn suggested_policies_keep_observed_connections_and_deny_others() {
     let applied = Instant::now();
     let since_applied = || {
         let all = flows(&lab, &["--since", &format!("{}ms", applied.elapsed().as_millis())]);
-        // Earlier DNS lookups are still open, but no policy decided them.
+        // Earlier DNS lookups are still open, but no policy was applied to them, so leave them out.
         edges(all.iter().filter(|flow| !flow["policy"].is_null()))
     };
     wait_until("every observed connection works again", TIMEOUT, || since_applied().is_superset(&before));

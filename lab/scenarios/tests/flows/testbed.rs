@@ -34,7 +34,7 @@ metadata: {name: api}
 spec: {clusterIPs: [10.96.0.1, 'fd00:10:96::1'], ports: [{port: 99, targetPort: 7000}]}
 ";
 
-/// The pod `client` is on `n1`, and `server` is on `n2`.
+/// A lab with the pod `client` on `n1` and the pod `server` on `n2`.
 pub(crate) struct Testbed {
     pub(crate) lab: Lab,
     client: Vec<IpAddr>,
@@ -82,7 +82,7 @@ pub(crate) fn set(lab: &Lab, key: &str, value: impl Into<Value>) {
     apply(lab, &network.to_string());
 }
 
-/// Makes a node's conntrack forget all connections, as it does when they expire.
+/// Flushes a node's conntrack table, to simulate the expiry of all connections.
 pub(crate) fn flush_conntrack(lab: &Lab, node: &str) {
     lab.on_node(node, &["conntrack", "-F"]);
 }
@@ -100,7 +100,8 @@ impl Testbed {
         apply(&lab, OBJECTS);
         let [client, server] = ["default/client", "default/server"].map(|pod| lab.addresses(pod));
         let [ipv4, ipv6] = Family::ALL.map(|family| SocketAddr::new(of_family(&server, family), PORT));
-        // With br_netfilter, the kernel answers IPv6 to a Service with redirects, which the client's interface would count.
+        // With br_netfilter, the kernel answers IPv6 packets to a Service with ICMPv6 redirects. Drop the redirects, because
+        // the client's interface would count them.
         let rules = format!(
             "table inet proxy {{ chain services {{ type nat hook prerouting priority dstnat; \
              ip daddr 10.96.0.1 meta l4proto {{ tcp, udp }} dnat ip to {ipv4}; \
@@ -112,7 +113,7 @@ impl Testbed {
             (TcpListener::bind(("::", PORT)).unwrap(), UdpSocket::bind(("::", PORT)).unwrap())
         });
         datagrams.set_read_timeout(Some(TIMEOUT)).unwrap();
-        // Neighbor discovery is done before anything is measured.
+        // Complete neighbor discovery before anything is measured.
         for family in ["ipv4", "ipv6"] {
             tartan_scenarios::wait_until("the client reaches the server", TIMEOUT, || {
                 let matrix = lab.lab(&["matrix", "--family", family, "-o", "json"]).json();
@@ -122,7 +123,7 @@ impl Testbed {
         Testbed { lab, client, server, listener, datagrams }
     }
 
-    /// Restarts the agent of `n1` with a socket for metrics, and returns a function that reads one.
+    /// Restarts the agent of `n1` with a metrics socket, and returns a function that reads a metric by name.
     pub(crate) fn serve_metrics(&self) -> impl Fn(&str) -> f64 {
         let socket = self.lab.file("n1", "metrics.sock");
         self.lab.configure("n1", &format!("metrics_listen = \"unix:{}\"", socket.display()));

@@ -1,4 +1,4 @@
-//! Captures packets that pass all guards.
+//! Packet capture, to detect packets that get past the anti-spoofing guards.
 
 use std::os::fd::{AsFd, AsRawFd};
 use std::path::Path;
@@ -14,7 +14,7 @@ use tartan_kernel::{PacketSocket, netns};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Receives on its own thread and stores the packets.
+/// A packet capture that receives on its own thread and stores the packets.
 pub(crate) struct Capture {
     packets: Arc<Mutex<Vec<Vec<u8>>>>,
     stop: Arc<AtomicBool>,
@@ -29,13 +29,13 @@ impl Capture {
         Capture::start(move || socket.receive(POLL_INTERVAL).expect("a frame or none"))
     }
 
-    /// Captures packets of a protocol to a node, behind all filters.
+    /// Captures the packets of one protocol that a node receives, after all its filters.
     pub(crate) fn of_node(node: &Path, family: AddressFamily, protocol: SockProtocol) -> Capture {
         let netns = netns::open(node).expect("the node's namespace");
         let opened = netns::run_in(netns.as_fd(), || {
             socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol).expect("a raw socket")
         });
-        let socket = opened.expect("to enter");
+        let socket = opened.expect("to enter the namespace");
         setsockopt(&socket, ReceiveTimeout, &TimeVal::milliseconds(10)).expect("a timeout");
         Capture::start(move || {
             let mut packet = vec![0; 2048];
@@ -56,7 +56,7 @@ impl Capture {
         Capture { packets, stop, thread: Some(thread) }
     }
 
-    /// Whether a packet with this marker was captured.
+    /// Returns true if a captured packet contains `marker`.
     pub(crate) fn contains(&self, marker: &[u8]) -> bool {
         let packets = self.packets.lock().unwrap();
         packets.iter().any(|frame| frame.windows(marker.len()).any(|window| window == marker))

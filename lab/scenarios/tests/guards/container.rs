@@ -1,4 +1,4 @@
-//! What guards where the agent is in a container.
+//! Tests whether an agent that runs in a container uses BPF programs or nftables rules as guards.
 
 use std::fs;
 use std::process::{Child, Command};
@@ -7,18 +7,18 @@ use std::time::Duration;
 use nix::mount::{MsFlags, mount, umount};
 use tartan_scenarios::{Lab, programs, wait_until};
 
-/// How long an agent may take to answer or to be healthy.
+/// Maximum time for an agent to become healthy.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// A lab of one node whose agent is killed; None where BPF programs do not guard even outside of a container.
+/// Returns a one-node lab whose agent has been killed. Returns `None` if BPF guards are unavailable even outside a container.
 fn lab() -> Option<Lab> {
     let lab = Lab::up("t-guards", &["--nodes", "1", "--pods", "1"]);
     if guards(&lab) != "programs" {
-        println!("SKIPPED: this kernel, or this container, has no programs to lose");
+        println!("SKIPPED: BPF guards are unavailable in this kernel or container");
         return None;
     }
     lab.lab(&["fault", "add", "kill", "n1"]).ok();
-    // A file system of the host's would outlive the container.
+    // Unmount the host's BPF file system, because pins in it would outlive the container.
     umount(&lab.file("n1", "bpf")).expect("the agent mounted it");
     Some(lab)
 }
@@ -27,8 +27,8 @@ fn guards(lab: &Lab) -> String {
     lab.ask("n1", &["status"])["guards"].as_str().expect("text").to_owned()
 }
 
-/// A container on the node, whose first program is a shell with this script; `$1` is the agent's command. What the host mounts later
-/// is seen in it.
+/// A container on the node. Its first process is a shell that runs a script, with the agent's command line as `$1`. Mounts that
+/// the host makes later are visible inside.
 struct Container(Child);
 
 impl Container {
@@ -46,19 +46,20 @@ impl Container {
 
 impl Drop for Container {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The container may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// A container's mounts, and the programs that are pinned there, end with it. The node's hook stays.
+/// A container's mounts, and the BPF programs pinned there, disappear with the container. The node must stay protected after
+/// that, so the agent uses nftables rules.
 #[test]
 fn rules_guard_where_pins_would_end_with_the_container() {
     let Some(lab) = lab() else { return };
     // A shell is the first process, so the agent's mount namespace is that of its parent.
     let container = Container::start(&lab, "$1 & wait");
-    wait_until("its agent is healthy", PATIENCE, || lab.verb("n1", &["status"]).code == 0);
+    wait_until("the container's agent is healthy", PATIENCE, || lab.verb("n1", &["status"]).code == 0);
     let found = guards(&lab);
     drop(container);
     assert_eq!(found, "rules");
@@ -66,7 +67,7 @@ fn rules_guard_where_pins_would_end_with_the_container() {
     assert!(rules.contains("chain pods"), "{rules}");
 }
 
-/// As a DaemonSet has it: /proc/sys is read-only, and the host's settings and BPF file system are mounted elsewhere.
+/// Uses the layout of a DaemonSet: /proc/sys is read-only, and the host's sysctls and BPF file system are mounted elsewhere.
 #[test]
 fn programs_guard_where_the_container_has_a_bpf_file_system_of_the_host() {
     let Some(lab) = lab() else { return };
@@ -83,7 +84,7 @@ fn programs_guard_where_the_container_has_a_bpf_file_system_of_the_host() {
         settings = settings.display(),
         host = host.display()
     );
-    // The agent before has set them.
+    // The previous agent has enabled these sysctls, so reset them.
     lab.on_node("n1", &["sysctl", "-qw", "net.ipv4.ip_forward=0", "net.ipv6.conf.all.forwarding=0"]);
     let container = Container::start(&lab, &script);
     wait_until("the node is healthy", PATIENCE, || lab.verb("n1", &["status"]).code == 0);
@@ -94,6 +95,6 @@ fn programs_guard_where_the_container_has_a_bpf_file_system_of_the_host() {
     drop(container);
     let pins = fs::read_dir(host.join("tartan")).expect("the agent's folder").flatten();
     let names = pins.map(|pin| pin.file_name().to_string_lossy().into_owned());
-    assert_eq!(names.filter(|name| name.starts_with("node_")).count(), 2, "they outlive the container");
+    assert_eq!(names.filter(|name| name.starts_with("node_")).count(), 2, "the pins outlive the container");
     lab.assert_full(2, &[]);
 }

@@ -1,4 +1,4 @@
-//! Packets that pods and hosts outside the cluster must not get through.
+//! The forged packets, from pods and from hosts outside the cluster, that the guards must drop.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -7,12 +7,12 @@ use crate::frames::{
 };
 use crate::testbed::Testbed;
 
-/// Where a forgery arrives unless it is denied.
+/// Where a forged packet arrives if it is not dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Receiver {
-    /// The pod that it is addressed to.
+    /// The pod that the packet is addressed to.
     Victim,
-    /// The pod that sent it, as the node's answer.
+    /// The sending pod, which receives the node's reply.
     Sender,
     /// The node, over ICMPv6.
     NodeIcmpv6,
@@ -24,24 +24,24 @@ pub(crate) enum Receiver {
     Outside,
 }
 
-/// How a forgery is sent.
+/// How a forged packet is sent.
 #[derive(Debug, Clone)]
 pub(crate) enum Transmission {
-    /// As a frame of the pod.
+    /// As a raw Ethernet frame from the pod.
     Raw(Vec<u8>),
     /// As a datagram from a UDP socket of the pod.
     Plain(IpAddr, u16, Vec<u8>),
-    /// As a datagram from a UDP socket of a host that is no node.
+    /// As a datagram from a UDP socket of a host outside the cluster.
     Outside(IpAddr, u16, Vec<u8>),
-    /// As frames of that host.
+    /// As raw Ethernet frames from the host outside the cluster.
     OutsideRaw([Vec<u8>; 2]),
 }
 
-/// A packet that its sender must not send.
+/// A forged or forbidden packet that the guards must drop.
 #[derive(Debug, Clone)]
 pub(crate) struct Forgery {
     pub(crate) name: &'static str,
-    /// The reason that it is counted for.
+    /// The drop reason under which the packet must be counted.
     pub(crate) reason: &'static str,
     pub(crate) transmission: Transmission,
     pub(crate) receiver: Receiver,
@@ -50,13 +50,14 @@ pub(crate) struct Forgery {
 }
 
 impl Testbed {
-    /// The headers of an honest packet from the sender to the victim.
+    /// Returns the headers of a legitimate packet from the sender to the victim.
     fn headers(&self, ipv6: bool) -> Headers {
         let to = if self.routed { self.gateway } else { self.victim_mac };
         Headers { from: self.sender, to, source: self.own[&ipv6], destination: self.victim[&ipv6] }
     }
 
-    /// Those of neighbor discovery, from the sender's link-local address to the node's or to all nodes on the link.
+    /// Returns the headers for neighbor discovery: from the sender's link-local address to the node's, or to all nodes on a
+    /// bridge.
     fn nd_headers(&self) -> Headers {
         let [a, b, c, d, e, f] = self.sender;
         let source = Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
@@ -65,7 +66,7 @@ impl Testbed {
         Headers { from: self.sender, to, source: source.into(), destination: destination.into() }
     }
 
-    /// A VXLAN payload with a datagram to the victim, as from a pod of another node.
+    /// Returns a VXLAN payload with a datagram to the victim that appears to come from a pod on another node.
     fn tunnelled(&self, marker: &[u8]) -> Vec<u8> {
         let source = Ipv4Addr::new(10, 244, 77, 7).into();
         let inner =
@@ -73,7 +74,7 @@ impl Testbed {
         vxlan(&inner.udp(1000, 2000, marker))
     }
 
-    /// All forgeries that this lab's attachment and underlay allow.
+    /// Returns all forged packets that apply to this lab's attachment mode and underlay.
     pub(crate) fn forgeries(&self) -> Vec<Forgery> {
         let mut all = Vec::new();
         let mut add = |name, reason, receiver, transmission: &dyn Fn(&[u8]) -> Transmission| {
@@ -105,7 +106,7 @@ impl Testbed {
         add("mac-over-ipv6", "mac", Receiver::Victim, &|m| {
             raw(Headers { from: [2, 0, 0, 0, 0, 0x66], ..v6 }.udp(1000, 2000, m))
         });
-        // The fast path of the BPF program must find these, too.
+        // The fast path of the BPF program must also detect forged TCP packets.
         for (names, headers) in
             [(["mac-of-tcp", "ipv4-of-tcp"], v4), (["mac-of-tcp-over-ipv6", "ipv6-of-tcp"], v6)]
         {
@@ -212,8 +213,8 @@ impl Testbed {
         if self.routed { Ipv4Addr::new(169, 254, 1, 1) } else { Ipv4Addr::new(a, b, c, 1) }
     }
 
-    /// Returns the pod or interface that a forgery is counted for. Packets to a bridge's own address are received by the
-    /// bridge, so they count for it and not for the pod.
+    /// Returns the pod or interface whose drop counter a forged packet increments. Packets to a bridge's own address are
+    /// received by the bridge, so they count for the bridge and not for the pod.
     pub(crate) fn counted_for(&self, forgery: &Forgery) -> &'static str {
         match forgery.transmission {
             Transmission::Outside(..) | Transmission::OutsideRaw(_) => "eth0",

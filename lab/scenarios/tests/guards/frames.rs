@@ -32,25 +32,25 @@ impl Headers {
                 // Neighbor discovery accepts only hop limit 255 (RFC 4861, section 7.1).
                 ethernet.ipv6(source.octets(), destination.octets(), 255)
             }
-            ends => panic!("{ends:?} are of two families"),
+            ends => panic!("{ends:?} have different address families"),
         }
     }
 
-    /// A datagram.
+    /// Builds a frame with a UDP datagram.
     pub(crate) fn udp(&self, from: u16, to: u16, payload: &[u8]) -> Vec<u8> {
         let mut frame = Vec::new();
         self.ip().udp(from, to).write(&mut frame, payload).expect("memory");
         frame
     }
 
-    /// The first packet of a connection.
+    /// Builds a frame with a TCP SYN.
     pub(crate) fn tcp(&self, from: u16, to: u16, payload: &[u8]) -> Vec<u8> {
         let mut frame = Vec::new();
         self.ip().tcp(from, to, 1, 1000).syn().write(&mut frame, payload).expect("memory");
         frame
     }
 
-    /// An ICMP or ICMPv6 message of this type.
+    /// Builds a frame with an ICMP or ICMPv6 message of type `kind`.
     pub(crate) fn icmp(&self, kind: u8, head: [u8; 4], payload: &[u8]) -> Vec<u8> {
         let mut frame = Vec::new();
         let ip = self.ip();
@@ -62,14 +62,14 @@ impl Headers {
         frame
     }
 
-    /// A datagram with VLAN identifier 0, which many receivers treat as untagged (IEEE 802.1Q, priority tag).
+    /// Builds a UDP frame with VLAN ID 0, which many receivers treat as untagged (IEEE 802.1Q, priority tag).
     pub(crate) fn tagged_udp(&self, payload: &[u8]) -> Vec<u8> {
         let plain = self.udp(1000, 2000, payload);
         let (addresses, rest) = plain.split_at(12);
         [addresses, &[0x81, 0, 0, 0], rest].concat()
     }
 
-    /// A packet of a protocol without ports, which only its addresses can reveal.
+    /// Builds a packet of an IP protocol without ports, so that only its addresses can show that it is forged.
     pub(crate) fn bare(&self, payload: &[u8]) -> Vec<u8> {
         let mut frame = Vec::new();
         self.ip().write(&mut frame, IpNumber::EXPERIMENTAL_AND_TESTING_0, payload).expect("memory");
@@ -77,7 +77,7 @@ impl Headers {
     }
 }
 
-/// Splits an IPv6 packet into two fragments (RFC 8200, section 4.5), the first with this many bytes of payload.
+/// Splits an IPv6 packet into two fragments (RFC 8200, section 4.5). The first has `bytes` bytes of payload.
 pub(crate) fn in_fragments(frame: &[u8], bytes: u16) -> [Vec<u8>; 2] {
     let (head, packet) = frame.split_at(14 + 40);
     let (first, rest) = packet.split_at(bytes.into());
@@ -108,18 +108,18 @@ pub(crate) fn behind_options(frame: &[u8]) -> Vec<u8> {
     [&head, &[next, 0, 1, 4, 0, 0, 0, 0][..], packet].concat()
 }
 
-/// An ARP request whose sender claims an address (RFC 826), followed by a payload.
+/// Builds an ARP request (RFC 826) for `asks` with the sender address `claims`, followed by a payload.
 pub(crate) fn arp(from: MacBytes, claims: Ipv4Addr, asks: Ipv4Addr, payload: &[u8]) -> Vec<u8> {
     let head = [&BROADCAST_MAC[..], &from, &[0x08, 0x06], &[0, 1, 8, 0, 6, 4, 0, 1]].concat();
     [&head[..], &from, &claims.octets(), &[0; 6], &asks.octets(), payload].concat()
 }
 
-/// A frame with an EtherType for local experiments (IEEE 802).
+/// Builds a frame with the EtherType for local experiments (IEEE 802).
 pub(crate) fn unknown(from: MacBytes, to: MacBytes, payload: &[u8]) -> Vec<u8> {
     [&to[..], &from, &[0x88, 0xb5], payload].concat()
 }
 
-/// The UDP payload of a VXLAN packet with VNI 1 (RFC 7348, section 5).
+/// Builds the UDP payload of a VXLAN packet with VNI 1 (RFC 7348, section 5).
 pub(crate) fn vxlan(inner: &[u8]) -> Vec<u8> {
     [&[0x08, 0, 0, 0, 0, 0, 1, 0][..], inner].concat()
 }

@@ -1,10 +1,11 @@
-//! Forged packets of pods and outside hosts are denied and counted. Without the guards the same packets arrive.
+//! Tests that forged packets from pods and outside hosts are dropped and counted, and that the same packets arrive without the
+//! guards.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 mod capture;
@@ -28,14 +29,14 @@ fn assert_forgeries_denied(attachment: &str, underlay: &str) {
     let endpoints = testbed.lab.ask("n1", &["endpoints"]);
     let sender = endpoints.as_array().unwrap().iter().find(|row| row["pod"] == "default/p1").unwrap();
     assert!(sender["denied"]["ipv4"].as_u64() >= Some(REPEATS), "{endpoints}");
-    // Positive control: the forgeries do arrive where there are no guards.
+    // Positive control: without the guards, the forged packets do arrive.
     testbed.lab.lab(&["fault", "add", "kill", "n1"]).ok();
     testbed.remove_guards();
     let arrived = testbed.send(&forgeries, TIMEOUT);
     assert!(arrived.values().all(|arrived| *arrived), "does not arrive without guards: {arrived:#?}");
-    // The next agent restores the guards before it serves pods.
+    // The restarted agent restores the guards before it serves pods.
     testbed.lab.lab(&["fault", "clear"]).ok();
-    // The pods learned forged neighbors meanwhile.
+    // The pods learned forged neighbor entries while the guards were removed.
     for pod in ["p1", "p3"] {
         testbed.lab.in_pod(pod, &["ip", "neigh", "flush", "all"]);
     }
@@ -74,8 +75,8 @@ fn forgeries_of_routed_pods_are_denied_on_an_ipv6_underlay() {
     assert_forgeries_denied("routed", "ipv6");
 }
 
-/// Frames to the bridge group addresses pass no filter. A bridge that learned from them would send other pods' traffic to the
-/// forger.
+/// Frames to the bridge group addresses bypass all filters. A bridge that learned MAC addresses from them would send other
+/// pods' traffic to the forger.
 #[test]
 fn a_bridge_learns_nothing_from_frames_that_pass_no_filter() {
     let testbed = Testbed::new("bridge", "ipv4");
@@ -87,7 +88,7 @@ fn a_bridge_learns_nothing_from_frames_that_pass_no_filter() {
     frames.send(&unknown(forged, group, &[0; 46])).expect("to send a frame");
     std::thread::sleep(MAX_DELAY);
     assert!(!learned());
-    // Positive control.
+    // Positive control: with link-local learning enabled, the bridge learns the forged address.
     let learn = ["ip", "link", "set", "tartan0", "type", "bridge", "no_linklocal_learn", "0"];
     testbed.lab.on_node("n1", &learn);
     frames.send(&unknown(forged, group, &[0; 46])).expect("to send a frame");

@@ -15,14 +15,14 @@ use crate::capture::Capture;
 use crate::forgeries::{Forgery, Receiver, Transmission};
 use crate::frames::MacBytes;
 
-/// How often each forgery is sent.
+/// Number of times that each forged packet is sent.
 pub(crate) const REPEATS: u64 = 3;
 /// How long to wait for packets that must not arrive.
 pub(crate) const MAX_DELAY: Duration = Duration::from_millis(300);
 /// How long to wait for packets that must arrive.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The lab and its addresses. The pods p1, which sends, and p3, the victim, are on node n1.
+/// The lab and its addresses. The sender (pod p1) and the victim (pod p3) are both on node n1.
 pub(crate) struct Testbed {
     pub(crate) lab: Lab,
     pub(crate) sender: MacBytes,
@@ -33,11 +33,12 @@ pub(crate) struct Testbed {
     pub(crate) victim: BTreeMap<bool, IpAddr>,
     /// Underlay address of n1.
     pub(crate) node: IpAddr,
-    /// IPv4 address of the other node. A kernel drops packets from an address of its own.
+    /// IPv4 address of the other node. Forged packets use it because n1's kernel would drop a packet from its own address
+    /// anyway.
     pub(crate) peer: IpAddr,
-    /// Address of a host that is no node.
+    /// Address of a host outside the cluster.
     pub(crate) outside: IpAddr,
-    /// MAC addresses of that host and of its router.
+    /// MAC addresses of the outside host and of its router.
     pub(crate) outside_macs: [MacBytes; 2],
     pub(crate) routed: bool,
 }
@@ -74,7 +75,7 @@ impl Testbed {
         }
     }
 
-    /// Sends forgeries, and returns whether each arrived. Waits until all did, or for this long.
+    /// Sends the forged packets, and returns for each whether it arrived. Waits until all have arrived, or until `timeout`.
     pub(crate) fn send(&self, forgeries: &[Forgery], timeout: Duration) -> BTreeMap<&'static str, bool> {
         let pod = |name: &str| self.lab.netns(&format!("default_{name}"));
         let node = self.lab.netns("n1");
@@ -141,14 +142,14 @@ impl Testbed {
         .collect()
     }
 
-    /// The pins of the programs at n1's own hook.
+    /// Returns the pin paths of the BPF programs attached to n1's node-level hook.
     pub(crate) fn pins(&self) -> Vec<PathBuf> {
         let folder = std::fs::read_dir(self.lab.file("n1", "bpf")).into_iter().flatten();
         let paths = folder.map(|entry| entry.expect("an entry").path());
         paths.filter(|path| path.to_string_lossy().contains("node_ipv")).collect()
     }
 
-    /// The host ends of the links of n1's pods, and whether a BPF program guards each.
+    /// Returns the host-side veth of each pod on n1, and whether a BPF program guards it.
     pub(crate) fn pod_links(&self) -> BTreeMap<String, bool> {
         let links = self.lab.on_node("n1", &["ip", "-o", "link", "show", "type", "veth"]);
         let name = |line: &str| Some(line.split_once(": ")?.1.split(['@', ':']).next()?.to_owned());
@@ -164,7 +165,7 @@ impl Testbed {
         .collect()
     }
 
-    /// Removes all guards of n1, whose agent must be dead.
+    /// Removes all guards from n1. The node's agent must not be running.
     pub(crate) fn remove_guards(&self) {
         for table in
             self.lab.on_node("n1", &["nft", "list", "tables"]).lines().filter(|it| it.ends_with(" tartan"))

@@ -1,14 +1,14 @@
-//! Nodes that no BGP session connects, and how they say so.
+//! Tests how nodes report that no BGP session is configured between them.
 
 use std::fs;
 use std::time::Duration;
 
 use tartan_scenarios::{Lab, wait_until};
 
-/// How long sessions may take to begin, and probes to find that nobody answers.
+/// Maximum time for sessions to be established, or for probes to detect that no peer answers.
 const SOON: Duration = Duration::from_secs(30);
 
-/// Applies an object of Calico on n1, without waiting for others, and returns what the command warns of.
+/// Applies a Calico object on n1 without waiting for other nodes, and returns the command's warnings.
 fn apply(lab: &Lab, kind: &str, name: &str, spec: &str) -> String {
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("object.yaml");
@@ -17,7 +17,7 @@ fn apply(lab: &Lab, kind: &str, name: &str, spec: &str) -> String {
     lab.verb("n1", &["apply", "-f", file.to_str().expect("text")]).ok().stderr
 }
 
-/// The message of a node's condition with this code; empty if it has none.
+/// Returns the message of a node's condition with this code, or an empty string if there is no such condition.
 fn condition(lab: &Lab, node: &str, code: &str) -> String {
     let status = lab.status(node);
     let conditions = status["conditions"].as_array().expect("a list");
@@ -28,7 +28,7 @@ fn condition(lab: &Lab, node: &str, code: &str) -> String {
 #[test]
 fn a_reflector_that_no_bgp_peer_names_is_cut_off_and_says_so() {
     let lab = Lab::up("t-apart", &["--preset", "calico", "--nodes", "2", "--pods", "1"]);
-    wait_until("both nodes speak with each other", SOON, || {
+    wait_until("the BGP session is established", SOON, || {
         lab.ask("n1", &["bgp", "peers"])[0]["state"] == "Established"
     });
     let told = apply(&lab, "BGPPeer", "idle", "nodeSelector: rack == 'r9', peerSelector: all()");
@@ -36,13 +36,13 @@ fn a_reflector_that_no_bgp_peer_names_is_cut_off_and_says_so() {
         told.contains("warning: BGPPeer idle: no effect, because no node matches `nodeSelector`"),
         "{told}"
     );
-    wait_until("n1 is healthy all the same", SOON, || lab.verb("n1", &["status"]).code == 0);
+    wait_until("n1 is still healthy", SOON, || lab.verb("n1", &["status"]).code == 0);
 
     let told = apply(&lab, "Node", "n1", "bgp: {routeReflectorClusterID: 244.0.0.1}");
     assert!(told.contains("warning: no BGP session with n2: this node is a route reflector"), "{told}");
     let code = "BgpSessionNotConfigured";
     wait_until("n2 names n1", SOON, || condition(&lab, "n2", code).starts_with("no BGP session with n1: "));
-    wait_until("n1 knows why nobody answers", SOON, || {
+    wait_until("n1 reports why it is isolated", SOON, || {
         condition(&lab, "n1", "Isolated").contains("(n2): no BGP session with n2: ")
     });
     let explained = lab.verb("n1", &["explain", "p1", "p2:80", "-o", "json"]);
@@ -52,6 +52,6 @@ fn a_reflector_that_no_bgp_peer_names_is_cut_off_and_says_so() {
     assert!(problem.starts_with("no BGP session with n2: "), "{explained}");
 
     apply(&lab, "BGPPeer", "reflectors", "peerSelector: kubernetes.io/hostname == 'n1'");
-    assert!(lab.full_within(SOON).is_some(), "the remedy helps");
+    assert!(lab.full_within(SOON).is_some(), "the added BGPPeer restores connectivity");
     assert_eq!(condition(&lab, "n1", code), "");
 }

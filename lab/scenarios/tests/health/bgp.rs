@@ -1,4 +1,4 @@
-//! What nodes that speak BGP show of it: metrics, and the way of packets.
+//! Tests that metrics and `explain` reflect the state of BGP sessions.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,10 +10,10 @@ use tartan_scenarios::{Lab, wait_until};
 
 use crate::{fault, lab, metrics, socket};
 
-/// How long sessions may take to begin again after a cut.
+/// Maximum time for sessions to be established, also after a partition.
 const SOON: Duration = Duration::from_secs(30);
 
-/// What ends the sessions between nodes. No node has that password.
+/// BGPConfiguration specs that each end the sessions between nodes. The second refers to a password that no node has.
 const NO_SESSIONS: [&str; 2] =
     ["nodeToNodeMeshEnabled: false", "nodeMeshPassword: {secretKeyRef: {name: t-health, key: absent}}"];
 
@@ -33,7 +33,7 @@ fn metrics_and_answers_follow_the_sessions() {
         let now: BTreeMap<String, f64> = metrics(&lab, "n1");
         expected.iter().all(|(name, value)| now.get(&format!("tartan_bgp_{name}")) == Some(value))
     };
-    wait_until("n1 speaks with both others", SOON, || is_so(&complete));
+    wait_until("n1 has sessions with both peers", SOON, || is_so(&complete));
     assert_complete(&socket(&lab, "n1"), "tartan_bgp_");
     plans_name_the_learned_routes_that_go(&lab);
     let explain = || lab.verb("n1", &["explain", "p1", "p2:80", "-o", "json"]).json();
@@ -56,8 +56,8 @@ fn metrics_and_answers_follow_the_sessions() {
     wait_until("the problem is named", SOON, || explain()["problem"].is_string());
     wait_until("the route is gone", SOON, || explain()["route"].is_null());
     lab.lab(&["fault", "clear"]).ok();
-    wait_until("n1 speaks with both others again", SOON, || is_so(&complete));
-    wait_until("nothing is wrong again", SOON, || explain()["problem"].is_null());
+    wait_until("n1 has sessions with both peers again", SOON, || is_so(&complete));
+    wait_until("the problem is cleared", SOON, || explain()["problem"].is_null());
 }
 
 fn plans_name_the_learned_routes_that_go(lab: &Lab) {

@@ -1,4 +1,4 @@
-//! A fault on one node is visible from the others, with every store.
+//! Tests that a fault on one node is visible from the other nodes, with every kind of store.
 
 use serde_json::Value;
 use tartan_scenarios::{Lab, wait_until};

@@ -1,4 +1,4 @@
-//! `plan`, `apply` and `init` warn before a change cuts pods or the machine off.
+//! Tests that `plan`, `apply` and `init` warn before a change disconnects pods or the machine.
 
 use std::fs;
 
@@ -111,7 +111,7 @@ fn a_pool_that_covers_a_route_of_the_machine_is_named() {
     let pools = json!([{"cidr": "10.32.0.0/12"}]);
     assert_has(&with_file(&lab, "plan --check", &network_with(&lab, "pools", pools)), 1, &["10.0.0.0/9"]);
 
-    // With `--socket`, `init` checks the machine that it runs on. It then changes nothing, as there is a network.
+    // With `--socket`, `init` checks the machine that it runs on. It then changes nothing, because a network already exists.
     let (tartan, socket) = (lab.programs().join("tartan"), lab.file("n1", "tartand.sock"));
     let [tartan, socket] = [&tartan, &socket].map(|path| path.to_str().unwrap());
     let init =

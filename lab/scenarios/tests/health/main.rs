@@ -1,10 +1,10 @@
-//! What an agent tells of the ways to its peers and of itself, and when.
+//! Tests what an agent reports about its own health and about the paths to its peers, and how quickly.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 mod apart;
@@ -31,14 +31,14 @@ use serde_json::Value;
 use tartan_scenarios::metrics::{get, samples};
 use tartan_scenarios::{CROWD_POOLS, Lab, Run, figures, holds_within, run_command, wait_until};
 
-/// How long it is waited for until what is wrong is told, or what is right again: the goal is 3 s, the machine may be busy.
+/// Maximum time for a fault or a recovery to be reported. The goal is 3 s, but the machine may be busy.
 const TOLD: Duration = Duration::from_secs(15);
-/// How long it may take where the test has the machine for itself.
+/// Maximum time for a fault to be reported when no other test runs on the machine.
 const TOLD_ALONE: Duration = Duration::from_secs(6);
-/// How long a node with peers may take to know them.
+/// Maximum time until every peer has answered a node's first probes.
 const KNOWN: Duration = Duration::from_secs(10);
 
-/// A lab whose agents serve metrics.
+/// Brings up a lab whose agents serve metrics.
 fn lab(args: &[&str]) -> Lab {
     let lab = Lab::up("t-health", args);
     for node in nodes(&lab) {
@@ -53,12 +53,12 @@ fn up(options: &str) -> Lab {
     Lab::up("t-health", &options.split(' ').collect::<Vec<_>>())
 }
 
-/// Runs a verb on `n1`.
+/// Runs a `tartan` subcommand on `n1`.
 fn on_n1(lab: &Lab, words: &str) -> Run {
     lab.verb("n1", &words.split(' ').collect::<Vec<_>>())
 }
 
-/// Runs a verb on `n1` with a file of objects.
+/// Runs a `tartan` subcommand on `n1`, and passes `objects` in a file with `-f`.
 fn with_file(lab: &Lab, words: &str, objects: &str) -> Run {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(file.path(), objects).unwrap();
@@ -75,7 +75,7 @@ fn assert_has(run: &Run, code: i32, texts: &[&str]) {
     assert!(has(run, code, texts), "expected exit code {code} and {texts:?}:\n{}{}", run.stdout, run.stderr);
 }
 
-/// Repeats a verb on `n1` until it has this exit code and prints all of these texts.
+/// Repeats a `tartan` subcommand on `n1` until it has this exit code and prints all of these texts.
 #[track_caller]
 fn eventually(lab: &Lab, words: &str, code: i32, texts: &[&str]) -> Run {
     let mut run = on_n1(lab, words);
@@ -89,7 +89,7 @@ fn eventually(lab: &Lab, words: &str, code: i32, texts: &[&str]) -> Run {
     run
 }
 
-/// Waits until `n1` lists these states for all nodes. Other nodes publish theirs with a delay.
+/// Waits until `n1` lists the nodes with these states. Other nodes publish their states with a delay.
 #[track_caller]
 fn wait_for_states<const N: usize>(lab: &Lab, expected: [&str; N]) {
     wait_for_states_on(lab, "n1", expected);
@@ -125,7 +125,7 @@ fn nodes(lab: &Lab) -> Vec<String> {
         .collect()
 }
 
-/// Has an agent started anew that serves metrics.
+/// Restarts a node's agent with a metrics socket.
 fn watch(lab: &Lab, node: &str) {
     let config = lab.file(node, "tartand.toml");
     let text = fs::read_to_string(&config).expect("a configuration");
@@ -145,12 +145,12 @@ fn page(lab: &Lab, node: &str, path: &str) -> (u16, String) {
     get(&socket(lab, node), path, "*/*")
 }
 
-/// Every sample of the metrics, by its name with its labels.
+/// Returns all metric samples of a node, keyed by name and labels.
 fn metrics(lab: &Lab, node: &str) -> BTreeMap<String, f64> {
     samples(&socket(lab, node))
 }
 
-/// The sum over all labels.
+/// Returns the sum of a metric over all its labels.
 fn sum(metrics: &BTreeMap<String, f64>, name: &str) -> f64 {
     let of = |key: &&String| key.as_str() == name || key.starts_with(&format!("{name}{{"));
     metrics.iter().filter(|(key, _)| of(key)).map(|(_, value)| value).sum()
@@ -160,7 +160,7 @@ fn fault(lab: &Lab, fault: &str) {
     lab.lab(&[&["fault", "add"], fault.split(' ').collect::<Vec<_>>().as_slice()].concat()).ok();
 }
 
-/// What an agent tells of a peer.
+/// Returns the row for `peer` in the output of `tartan peers` on `node`.
 fn peer(lab: &Lab, node: &str, peer: &str) -> Value {
     let peers = lab.ask(node, &["peers"]);
     peers.as_array().expect("a list").iter().find(|row| row["node"] == peer).expect("the peer").clone()
@@ -173,7 +173,7 @@ fn is(lab: &Lab, node: &str, of: &str, health: &str) -> bool {
 #[track_caller]
 fn told(lab: &Lab, node: &str, of: &str, health: &str) {
     let told = holds_within(TOLD, || is(lab, node, of, health));
-    assert!(told, "{node} should say {health}: {}", peer(lab, node, of));
+    assert!(told, "{node} should report {health}: {}", peer(lab, node, of));
 }
 
 fn all_work(lab: &Lab) {
@@ -213,11 +213,11 @@ fn what_is_wrong_with_a_way_is_told_in_words_and_taken_back() {
         assert!(is(&lab, "n1", "n3", "works"));
         let status = lab.ask("n1", &["status"]);
         assert_eq!((&status["healthy"], &status["peers"]["up"]), (&true.into(), &1.into()), "{status}");
-        // Of one family it is known a moment earlier; until then each is told by itself.
-        wait_until("both families are told in one", TOLD, || {
+        // One address family is detected as dead slightly earlier. Until both are, each family has its own warning.
+        wait_until("one warning covers both families", TOLD, || {
             lab.status("n1")["warnings"].to_string().contains("peer n2: no answer")
         });
-        // Nothing was removed.
+        // The agent has removed nothing from the kernel, so the plan is empty.
         assert_eq!(lab.ask("n1", &["plan"])["steps"], serde_json::json!([]));
         heal(&lab);
         assert_eq!(lab.ask("n1", &["status"])["warnings"], serde_json::json!([]));
@@ -229,7 +229,7 @@ fn what_is_wrong_with_a_way_is_told_in_words_and_taken_back() {
         assert!(reason.contains("its own probes arrive") && reason.contains("one way"), "{reason}");
         heal(&lab);
 
-        // What fits through the overlay and not through this is lost, small packets are not.
+        // Packets that fit the overlay's MTU but exceed this limit are lost. Small packets pass.
         fault(&lab, "mtu n1 n2 1400");
         told(&lab, "n1", "n2", "large-packets-lost");
         told(&lab, "n2", "n1", "large-packets-lost");
@@ -247,14 +247,14 @@ fn a_dead_agent_with_a_living_way_is_no_dead_peer() {
     let lab = Lab::up("t-health", &["--nodes", "2", "--pods", "1"]);
     all_work(&lab);
     fault(&lab, "kill n2");
-    // Longer than it takes to tell a dead peer.
+    // Wait longer than it takes to detect a dead peer.
     let fell = holds_within(Duration::from_secs(4), || !is(&lab, "n1", "n2", "works"));
     assert!(!fell, "{}", peer(&lab, "n1", "n2"));
     assert_eq!(lab.ask("n1", &["status"])["peers"]["up"], 1);
     heal(&lab);
 }
 
-/// Nobody sends anything, and nothing would tell if somebody did.
+/// There is no pod traffic, and on a direct path the agent could not observe any. Only probes can detect a dead peer.
 #[test]
 fn on_a_direct_path_each_of_many_peers_is_told_in_time() {
     let lab = Lab::up("t-health", &["--nodes", "12", "--pods", "0", "--set", "paths=[direct]"]);
@@ -262,7 +262,7 @@ fn on_a_direct_path_each_of_many_peers_is_told_in_time() {
     for last in ["n11", "n12"] {
         fault(&lab, &format!("partition n1 {last}"));
         let start = Instant::now();
-        wait_until("it is told", TOLD, || is(&lab, "n1", last, "dead"));
+        wait_until("the dead peer is reported", TOLD, || is(&lab, "n1", last, "dead"));
         figures::promised("a dead peer of 11 on path direct is told", start.elapsed(), TOLD_ALONE);
     }
 }
@@ -276,31 +276,31 @@ fn readiness_follows_the_ways_and_the_store() {
     }
     assert_eq!(page(&lab, "n1", "/secrets").0, 404);
 
-    // All that there are do not answer.
+    // No peer answers, so the node becomes unready.
     fault(&lab, "block-udp 8472");
     let unready = || page(&lab, "n1", "/readyz");
-    wait_until("it is not ready", TOLD, || unready().0 == 503);
+    wait_until("n1 is not ready", TOLD, || unready().0 == 503);
     assert!(unready().1.contains("no other node answers"), "{:?}", unready());
     assert_eq!(page(&lab, "n1", "/healthz").0, 200);
     assert!(lab.verb("n1", &["check"]).code == 1 && lab.verb("n1", &["check", "connectivity"]).code == 1);
     heal(&lab);
-    // Only what it sends is lost, which is not this node's doing.
+    // Only the packets that n1 sends are lost, so the message points to the other node's firewall.
     fault(&lab, "one-way n1 n2");
-    wait_until("it is said whose firewall it may be", TOLD, || {
+    wait_until("the message points to the other node's firewall", TOLD, || {
         unready().1.contains("but its own probes arrive (one way); check the firewall of the other node")
     });
     heal(&lab);
-    wait_until("it is ready again", TOLD, || unready().0 == 200);
+    wait_until("n1 is ready again", TOLD, || unready().0 == 200);
     assert!(lab.verb("n1", &["check"]).code == 0 && lab.verb("n1", &["check", "connectivity"]).code == 0);
 
-    // A node whose peer is gone, agent and all, is as alone as it should be.
+    // A node that has lost its store is unready until the store returns.
     let store = lab.file("store", "tartan.db");
     let away = store.with_extension("away");
-    fs::rename(&store, &away).expect("to take the store away");
-    wait_until("the lost store is told", Duration::from_secs(15), || unready().0 == 503);
+    fs::rename(&store, &away).expect("to move the store away");
+    wait_until("the lost store is reported", Duration::from_secs(15), || unready().0 == 503);
     assert!(unready().1.contains("the store"), "{:?}", unready());
-    fs::rename(&away, &store).expect("to bring it back");
-    wait_until("it is ready again", Duration::from_secs(15), || unready().0 == 200);
+    fs::rename(&away, &store).expect("to restore the store");
+    wait_until("n1 is ready again", Duration::from_secs(15), || unready().0 == 200);
 }
 
 #[test]
@@ -315,14 +315,14 @@ fn clients_that_take_their_time_hold_nobody_up() {
         })
         .collect();
     assert_eq!(get(&socket, "/healthz", "*/*").0, 200);
-    // Too long a head: refused, and what is left of it is not read.
+    // A request with oversized headers is rejected, and the rest of it is not read.
     let mut long = UnixStream::connect(&socket).expect("the socket");
     let _ = long.write_all(format!("GET /metrics HTTP/1.1\r\nX: {}\r\n\r\n", "x".repeat(100_000)).as_bytes());
     let mut answer = Vec::new();
     let _ = long.read_to_end(&mut answer);
     let answer = String::from_utf8_lossy(&answer);
     assert!(answer.is_empty() || answer.starts_with("HTTP/1.1 431"), "{answer}");
-    // They are sent away.
+    // The server disconnects the slow clients.
     let start = Instant::now();
     for mut stream in slow {
         stream.set_read_timeout(Some(Duration::from_secs(15))).expect("to set a limit");
@@ -342,12 +342,12 @@ fn a_bundle_holds_what_helps_and_no_secret() {
         command.args(["--lab", lab.name(), "--node", "n1", "bundle"]).arg(&file);
         let run = run_command(command.env("TARTAN_ETCD_PASSWORD", "planted-env"));
         assert_eq!(fs::metadata(&file).map_or(0, |file| file.permissions().mode()) & 0o777, 0o600, "{run:?}");
-        // The names of the files go to standard error.
+        // `tar` prints the file names to standard error.
         let tar = Command::new("tar").arg("-xzvOf").arg(&file).output().expect("tar");
         (run, String::from_utf8([tar.stderr, tar.stdout].concat()).expect("text"))
     };
     let plant = |_: &str| {
-        // Also where nobody looks for them.
+        // Plant secrets in the configuration, and also in the log, where none are expected.
         let log = lab.file("n1", "tartand.log");
         let mut text = fs::read_to_string(&log).expect("a log");
         text += "cannot reach etcd://user:planted-url@host:2379 (planted-file, planted-env)\n";
@@ -374,10 +374,10 @@ fn a_bundle_holds_what_helps_and_no_secret() {
     {
         assert!(content.contains(word), "{word}");
     }
-    // What is there is not written over.
+    // An existing file is not overwritten.
     let again = lab.verb("n1", &["bundle", folder.path().join("a.tar.gz").to_str().expect("text")]);
     assert!(again.code == 1 && again.stderr.contains("a.tar.gz"), "{again:?}");
-    // Without the agent the kernel and the log are there.
+    // With the agent down, the bundle still contains the kernel state and the log.
     fs::write(&config, text).expect("to write");
     lab.lab(&["fault", "add", "kill", "n1"]).ok();
     let (run, content) = bundle("b.tar.gz");
@@ -398,7 +398,7 @@ fn thousands_of_peers_cost_what_a_few_do() {
     lab.add_crowd(0..PEERS);
     let programmed =
         || page(&lab, "n1", "/readyz").0 == 200 && sum(&metrics(&lab, "n1"), "tartan_peers") > PEERS as f64;
-    wait_until("all are known and programmed", Duration::from_secs(60), programmed);
+    wait_until("all peers are known and programmed", Duration::from_secs(60), programmed);
     std::thread::sleep(Duration::from_secs(3));
     let (agent, time) = (lab.agent("n1"), Duration::from_secs(5));
     let probes = || sum(&metrics(&lab, "n1"), "tartan_probes_total");
@@ -407,19 +407,20 @@ fn thousands_of_peers_cost_what_a_few_do() {
     let share = (figures::cpu(agent) - used).as_secs_f64() / time.as_secs_f64() * 100.0;
     let rate = (probes() - sent) / time.as_secs_f64();
     println!("{rate} probes a second, {share:.2} % of a core");
-    // None of them answers, which is the worst: the limits hold all the same.
+    // None of the simulated peers answers. The probe rate must stay limited even in this worst case.
     assert!(rate > 5.0 && rate < 500.0, "{rate} probes a second");
-    // A loose ceiling: what is promised are so few probes. A machine that is slow to come out of its rest takes ten times as
-    // much as another for the same.
+    // The CPU limit is loose, because only the probe rate is guaranteed. A machine that wakes slowly from idle needs ten times
+    // as much CPU time for the same work.
     assert!(share < 10.0, "{share} % of a core");
-    // What they are told does not take this node out of service: nobody lives there. A real peer is still told of.
+    // The unreachable simulated peers do not make this node unready, because no agent runs on them. The real peer's health is
+    // still reported.
     assert_eq!(page(&lab, "n1", "/readyz").0, 200);
     assert!(is(&lab, "n1", "n2", "works"));
     one_device_is_one_condition(&lab, PEERS);
 }
 
-/// Another program has the tunnel device's name, so that all that stands on the device is missing, too. The agent reports one
-/// condition, and still answers liveness probes: a restart would change nothing.
+/// Gives the tunnel device's name to another device, so that all entries that depend on the tunnel are missing too. The agent
+/// must report this as one condition, and still answer liveness probes, because a restart would not help.
 fn one_device_is_one_condition(lab: &Lab, peers: usize) {
     lab.on_node("n1", &["sh", "-c", "ip link del tartan.1; ip link add tartan.1 type bridge"]);
     let conditions = || {
@@ -429,7 +430,7 @@ fn one_device_is_one_condition(lab: &Lab, peers: usize) {
     };
     let depends =
         |conditions: &[Value]| conditions.iter().filter_map(|one| one["count"].as_u64()).sum::<u64>();
-    wait_until("all that stands on the device is missed", TOLD + TOLD, || {
+    wait_until("all entries on the device are reported missing", TOLD + TOLD, || {
         depends(&conditions()) > 2 * peers as u64
     });
     let shown = conditions();

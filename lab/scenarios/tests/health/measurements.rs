@@ -1,4 +1,4 @@
-//! What probes measure, and what they cost.
+//! Tests what peer probes measure, and how much traffic they cause.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use tartan_scenarios::{Lab, Place, Probe, wait_until};
 
 use crate::{TOLD, all_work, assert_has, eventually, fault, on_n1, peer, up, with_file};
 
-/// The most that an idle node with two peers may send and receive in a second.
+/// Maximum number of bytes per second that an idle node with two peers may send and receive.
 const IDLE_BYTES: f64 = 2544.0;
 
 #[test]
@@ -61,7 +61,7 @@ fn the_round_trip_does_not_include_pauses_of_the_agent() {
     let lab = up("--nodes 2 --pods 0");
     all_work(&lab);
     let agent = Pid::from_raw(lab.agent("n1"));
-    // The figure is smoothed, and on a busy machine the first probe can be slow.
+    // The round-trip time is smoothed, and on a busy machine the first probe can be slow.
     let round_trip = || peer(&lab, "n1", "n2")["rtt_ms"].as_f64().unwrap();
     let before = round_trip();
     for _ in 0..100 {
@@ -82,8 +82,8 @@ fn a_lossy_link_is_left_for_a_relay() {
     let [p1, p2] = ["p1", "p2"].map(|pod| Place::pod(&lab, pod));
     let traffic = stream();
     fault(&lab, "loss n1 n2 20");
-    // A query changes an agent's probes, so none is sent until the loss has ended. The lossy link passes 50 datagrams in a row
-    // in one of 70,000 attempts.
+    // A query changes how an agent probes, so send none until the loss has ended. The lossy link passes 50 datagrams in a row
+    // only once in 70,000 attempts.
     wait_until("no datagram is lost in either direction", 3 * TOLD, || {
         (0..50).all(|_| p1.reaches(&p2, 9000) && p2.reaches(&p1, 9000))
     });
@@ -105,10 +105,10 @@ fn uplink_bytes(lab: &Lab) -> f64 {
 fn an_idle_node_sends_little() {
     let lab = up("--preset weave --nodes 3 --pods 0");
     all_work(&lab);
-    // Until the MTU is known, and the losses of the start are measured. Polling would make the agents probe more often.
+    // Wait until the MTU is known and the losses during startup are measured. Polling would make the agents probe more often.
     sleep(Duration::from_secs(20));
     let (start, before) = (Instant::now(), uplink_bytes(&lab));
-    // Long enough for the full-sized probes.
+    // Measure long enough to include the full-sized probes.
     sleep(Duration::from_secs(27));
     let rate = (uplink_bytes(&lab) - before) / start.elapsed().as_secs_f64();
     println!("{rate:.0} bytes a second");

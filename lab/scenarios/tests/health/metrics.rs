@@ -1,4 +1,4 @@
-//! The metrics that an agent serves: what the reference, the dashboard and the alerts say of them.
+//! Tests that the metrics an agent serves match the reference, the dashboard and the alerts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,26 +15,26 @@ use tartan_scenarios::{Container, Lab, inside, policies, wait_until};
 
 use crate::{TOLD, all_work, fault, heal, lab, metrics, page, socket, sum};
 
-/// How long a flood lasts that a stopped agent has no room for.
+/// Duration of a packet flood that is long enough to overflow a stopped agent's log buffer.
 const FLOOD: Duration = Duration::from_secs(10);
-/// A port of pods that nobody else has.
+/// A port that is otherwise unused in the pods.
 const PORT: u16 = 9000;
-/// Would end every connection that pods start.
+/// A staged policy that would deny every connection that pods open.
 const STAGED: &str = "
 apiVersion: projectcalico.org/v3
 kind: StagedNetworkPolicy
 metadata: {name: later, namespace: default}
 spec: {selector: all(), types: [Egress]}
 ";
-/// Two pods can have one address only where a network is one segment, which `segment` tests.
+/// A metric that the `segment` module tests, because two pods can share an address only if the network is one layer 2 segment.
 const OF_SEGMENT: &str = "tartan_address_conflicts";
-/// Events are lost only in a flood of connections, which `flows` tests.
+/// A metric that the `flows` suite tests, because events are lost only in a flood of connections.
 const OF_FLOOD: &str = "tartan_flow_log_lost_events_total";
 
-/// The metrics that a node has without BGP, the sleeve, a mesh and proxies that ask.
+/// Returns the metrics that every node exposes. It omits those of BGP, the sleeve, the mesh and the proxy authorizer.
 fn of_every_node() -> BTreeMap<String, String> {
     let parts = ["tartan_bgp_", "tartan_sleeve_", "tartan_mesh_", "tartan_authorizer_"];
-    // These need `flow_metrics`, and are tested by `flows`.
+    // The metrics per workload pair need `flow_metrics`, and are tested by the `flows` suite.
     let is_of_pairs = |name: &str| {
         name.starts_with("tartan_flow_")
             && ["_connections_total", "_bytes_total"].iter().any(|end| name.ends_with(end))
@@ -47,7 +47,7 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
-/// In a cluster of thousands, all leases are a megabyte.
+/// Reading all leases would be expensive: with thousands of nodes, they total a megabyte.
 #[test]
 fn pods_and_scrapes_do_not_read_the_leases_of_all_nodes() {
     let lab = lab(&["--nodes", "2", "--pods", "1", "--store", "etcd", "--set", "policy=true"]);
@@ -65,7 +65,7 @@ fn pods_and_scrapes_do_not_read_the_leases_of_all_nodes() {
 fn every_metric_of_the_reference_is_exposed_and_moves() {
     let lab = lab(&["--nodes", "2", "--pods", "1", "--family", "dual", "--set", "policy=true"]);
     all_work(&lab);
-    // Counted at most once a minute, so it is there before anybody asks.
+    // These connections are counted at most once a minute, so open this one before the first scrape.
     let (_listener, mut connection) = connect_against_staged_policy(&lab);
     assert_eq!(exposed(&socket(&lab, "n1")), of_every_node());
     let open = get(&socket(&lab, "n1"), "/metrics", "application/openmetrics-text; version=1.0.0").1;
@@ -73,7 +73,7 @@ fn every_metric_of_the_reference_is_exposed_and_moves() {
 
     let before = metrics(&lab, "n1");
     lab.lab(&["pod", "add", "more", "--node", "n1", "-l", "run=more"]).ok();
-    // What a policy refuses.
+    // Send a packet that a policy denies.
     close(&lab, "run: more");
     lab.lab(&[
         "exec",
@@ -86,10 +86,10 @@ fn every_metric_of_the_reference_is_exposed_and_moves() {
         "1",
         &lab.addresses("default/more")[0].to_string(),
     ]);
-    // A pod that claims an address that it has not.
+    // Send packets with a source address that is not assigned to the pod.
     lab.in_pod("more", &["ip", "addr", "add", "10.99.0.1/32", "dev", "eth0"]);
     lab.lab(&["exec", "more", "--", "ping", "-c", "2", "-W", "1", "-I", "10.99.0.1", "10.244.1.1"]);
-    // Somebody's damage, and what cannot be put right as the kernel refuses it.
+    // Delete a route and disable forwarding, as another program might, so that the agent repairs both.
     let route = lab
         .ask("n1", &["routes"])
         .as_array()
@@ -101,7 +101,7 @@ fn every_metric_of_the_reference_is_exposed_and_moves() {
     lab.on_node("n1", &["ip", "route", "del", route.as_str().expect("a destination")]);
     lab.on_node("n1", &["sh", "-c", "echo 0 > /proc/sys/net/ipv4/ip_forward"]);
     let repairs = |metrics: &BTreeMap<String, f64>| sum(metrics, "tartan_repairs_total");
-    wait_until("it is put right", TOLD, || repairs(&metrics(&lab, "n1")) >= repairs(&before) + 2.0);
+    wait_until("both changes are repaired", TOLD, || repairs(&metrics(&lab, "n1")) >= repairs(&before) + 2.0);
     let mut moved = BTreeMap::new();
     wait_until("the connection is cached", TOLD, || {
         connection.write_all(b"data").expect("to write");
@@ -162,12 +162,13 @@ fn every_metric_of_the_reference_is_exposed_and_moves() {
     }
     assert_eq!(moved["tartan_peers{state=\"works\",path=\"vxlan\"}"], 1.0);
 
-    // A name that somebody has taken: the kernel errs. A stopped agent that wakes to more notices than there is room for.
+    // Give the tunnel device's name to a bridge, so that the kernel rejects the agent's changes. Later, overflow the
+    // notification buffer of the stopped agent.
     while_it_sleeps(&lab, || {
         lab.on_node("n1", &["sh", "-c", "ip link del tartan.1; ip link add tartan.1 type bridge"]);
     });
     fault(&lab, "block-udp 8472");
-    wait_until("it is told", TOLD + TOLD, || {
+    wait_until("the metrics show the errors", TOLD + TOLD, || {
         let now = metrics(&lab, "n1");
         sum(&now, "tartan_kernel_errors_total") > sum(&before, "tartan_kernel_errors_total")
             && sum(&now, "tartan_probes_lost_total") > sum(&before, "tartan_probes_lost_total")
@@ -192,21 +193,21 @@ fn every_metric_of_the_reference_is_exposed_and_moves() {
         OF_SEGMENT,
         OF_FLOOD,
         "tartan_flow_file_skipped_records_total",
-        // `services` tests these two.
+        // The `services` suite tests these two metrics.
         "tartan_services",
         "tartan_announced_addresses",
-        // `lookups` tests these three.
+        // The `lookups` suite tests these three metrics.
         "tartan_lookup_answers_total",
         "tartan_lookup_addresses",
         "tartan_lookup_missed_total",
-        // `flows` tests this one.
+        // The `flows` suite tests this metric.
         "tartan_policy_staged_denied_pairs",
     ];
     let tried: BTreeSet<String> = named.into_iter().chain(rest.map(Into::into)).collect();
-    assert_eq!(tried, of_every_node().into_keys().collect::<BTreeSet<_>>(), "every metric was seen to move");
+    assert_eq!(tried, of_every_node().into_keys().collect::<BTreeSet<_>>(), "every metric must be covered by a test");
 }
 
-/// Connects p1 to p2, and waits until the agent reports that a staged policy would end that.
+/// Connects p1 to p2, and waits until the agent reports that a staged policy would deny the connection.
 fn connect_against_staged_policy(lab: &Lab) -> (TcpListener, TcpStream) {
     let to = (lab.addresses("default/p2")[0], PORT);
     let listener = inside(&lab.netns("default_p2"), || TcpListener::bind(to)).expect("a listener");
@@ -218,7 +219,7 @@ fn connect_against_staged_policy(lab: &Lab) -> (TcpListener, TcpStream) {
     (listener, client)
 }
 
-/// Pods of default with this label take nothing any more.
+/// Applies a policy that denies all ingress to the pods with this label in the namespace `default`.
 fn close(lab: &Lab, label: &str) {
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("closed.yaml");
@@ -231,7 +232,7 @@ fn close(lab: &Lab, label: &str) {
     assert_eq!(lab.verb("n1", &["apply", "--wait", "-f", file]).code, 0);
 }
 
-/// More packets that a policy refuses than a stopped agent has room for: the kernel logs a hundred in a second.
+/// Sends enough denied packets to overflow a stopped agent's log buffer. The kernel logs a hundred of them per second.
 fn flood(lab: &Lab, to: IpAddr) {
     inside(&lab.netns("default_p1"), || {
         let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
@@ -243,7 +244,7 @@ fn flood(lab: &Lab, to: IpAddr) {
     });
 }
 
-/// More changes than a stopped agent has room for.
+/// Makes enough link changes to overflow the netlink socket buffer of the stopped agent.
 fn overflow(lab: &Lab) {
     let folder = tempfile::tempdir().expect("a folder");
     let batch = folder.path().join("batch");
@@ -256,7 +257,7 @@ fn overflow(lab: &Lab) {
     lab.on_node("n1", &["ip", "link", "delete", "f"]);
 }
 
-/// Does something while the agent of n1 is held still.
+/// Calls `meanwhile` while the agent of n1 is stopped with SIGSTOP.
 fn while_it_sleeps(lab: &Lab, meanwhile: impl FnOnce()) {
     let agent = Pid::from_raw(lab.agent("n1"));
     kill(agent, Signal::SIGSTOP).expect("the agent");
@@ -264,7 +265,7 @@ fn while_it_sleeps(lab: &Lab, meanwhile: impl FnOnce()) {
     kill(agent, Signal::SIGCONT).expect("the agent");
 }
 
-/// Metrics by the names that their samples have.
+/// Returns the sample names of these metrics. A histogram has the suffixes `_bucket`, `_sum` and `_count`.
 fn sample_names(reference: &BTreeMap<String, String>) -> BTreeSet<String> {
     let of = |(name, kind): (&String, &String)| {
         let endings: &[&str] = if kind == "histogram" { &["_bucket", "_sum", "_count"] } else { &[""] };
@@ -273,7 +274,7 @@ fn sample_names(reference: &BTreeMap<String, String>) -> BTreeSet<String> {
     reference.iter().flat_map(of).collect()
 }
 
-/// The words of a text that look like metrics of ours.
+/// Returns the words in `text` that look like names of Tartan's metrics.
 fn named(text: &str) -> BTreeSet<String> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     words.filter(|word| word.starts_with("tartan_") || word.starts_with("process_")).map(Into::into).collect()

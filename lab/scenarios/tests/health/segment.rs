@@ -1,4 +1,4 @@
-//! Metrics of nodes in one segment: of the mesh, of the sleeve, and of addresses that two pods have.
+//! Tests the metrics of nodes that share one layer 2 segment: those of the mesh, the sleeve and address conflicts.
 
 use std::net::UdpSocket;
 use std::time::Duration;
@@ -9,9 +9,9 @@ use tartan_scenarios::{Place, inside, wait_until};
 
 use crate::{TOLD, fault, lab, metrics, socket, sum};
 
-/// How long a mesh may take to find out that a node is dead, and an agent to count what the sleeve dropped.
+/// Maximum time for the mesh to detect a dead node, or for an agent to count the packets that the sleeve dropped.
 const SOON: Duration = Duration::from_secs(30);
-/// The ports of the sleeve and of the mesh.
+/// The UDP ports of the sleeve and of the mesh.
 const PORTS: [u16; 2] = [8473, 8474];
 
 #[test]
@@ -54,12 +54,12 @@ fn an_address_that_two_pods_have_is_counted() {
     let lab = lab(&["--preset", "weave", "--store", "sqlite", "--nodes", "1", "--pods", "1"]);
     let conflicts = || metrics(&lab, "n1")["tartan_address_conflicts"];
     assert!(conflicts() < 1.0);
-    // A node that is only in the store.
+    // Write an endpoint with the same address, on a node that exists only in the store.
     let key = format!("endpoint/{:032x}/twin/eth0", 2);
     let (addresses, mac) = (lab.addresses("default/p1"), "02:00:00:00:00:02");
     let twin = json!({"pod": "default/twin", "network": "default", "addresses": addresses, "mac": mac});
     lab.write_entries(&[(key.clone(), Some(twin.to_string().into_bytes()))]);
     wait_until("the address is counted", TOLD, || conflicts() > 0.0);
     lab.write_entries(&[(key, None)]);
-    wait_until("it is one pod's again", TOLD, || conflicts() < 1.0);
+    wait_until("the conflict is cleared", TOLD, || conflicts() < 1.0);
 }

@@ -1,4 +1,4 @@
-//! The command line in a real terminal of 80 columns, provided by tmux.
+//! Tests the command line in a real terminal of 80 columns, provided by tmux.
 
 use std::process::Command;
 
@@ -11,7 +11,7 @@ use crate::{TOLD, all_work, eventually, fault, on_n1, up, wait_for_pods, wait_fo
 /// The marker that the shell prints after the command exits.
 const END: &str = "exit code";
 
-/// A tmux server with one window, in which a verb runs on `n1`.
+/// A tmux server with one window, in which a `tartan` subcommand runs on `n1`.
 struct Terminal(TempDir);
 
 impl Terminal {
@@ -44,7 +44,7 @@ impl Terminal {
         wait_until(&format!("the terminal shows {text:?}"), TOLD, || self.capture("-p").contains(text));
     }
 
-    /// Returns the screen, on which no line may have wrapped.
+    /// Returns the screen's text, and asserts that no line has wrapped.
     #[track_caller]
     fn screen(&self) -> String {
         let screen = self.capture("-p");
@@ -59,7 +59,7 @@ impl Drop for Terminal {
     }
 }
 
-/// Replaces what differs between runs: each word with a digit becomes `#`, and spaces between words become one.
+/// Normalizes what differs between runs: replaces each word that contains a digit with `#`, and collapses spaces between words.
 fn shape(screen: &str) -> String {
     fn word(word: &str) -> &str {
         if word.contains(|c: char| c.is_ascii_digit()) { "#" } else { word }
@@ -84,7 +84,7 @@ fn no_table_of_a_dual_stack_lab_wraps() {
         all_work(&lab);
         wait_for_pods(&lab, &["p2", "p3", "web"]);
         if preset == "calico" {
-            // The snapshot has the state of each node.
+            // The snapshot includes each node's state, so wait until all are healthy.
             wait_for_states(&lab, ["healthy"; 3]);
         }
         on_n1(&lab, "explain client web:80 --probe --family ipv6");
@@ -115,7 +115,7 @@ fn no_table_of_a_dual_stack_lab_wraps() {
             following.screen().starts_with("FROM")
         });
 
-        // The reasons make the longest rows.
+        // Cause failures, because rows with failure reasons are the longest.
         ["n2", "n3"].iter().for_each(|peer| fault(&lab, &format!("partition n1 {peer}")));
         eventually(&lab, "status", 1, &["no other node answers"]);
         for words in "status,nodes,peers,check".split(',').chain(own.split(',')) {

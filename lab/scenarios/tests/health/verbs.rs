@@ -1,4 +1,4 @@
-//! Verbs mean what users of kubectl expect, and mistakes get a suggestion.
+//! Tests that subcommands behave as kubectl users expect, and that typing mistakes get a suggestion.
 
 use tartan_scenarios::policies::{add_pods, apply, only_from};
 
@@ -35,7 +35,7 @@ fn lists_are_complete_and_mistakes_get_a_suggestion() {
     assert_has(&on_n1(&lab, "explain clint web:80"), 2, &["did you mean", "client"]);
     assert_has(&lab.verb("n9", &["status"]), 2, &["no node n9", "did you mean"]);
 
-    // JSON has the names that tables use, beside the older ones.
+    // The JSON output has the field names that the tables use, in addition to the older names.
     eventually(&lab, "peers", 0, &["reachable"]);
     let peer = &lab.ask("n1", &["peers"])[0];
     assert_eq!((&peer["encrypted"], &peer["rejected_paths"]), (&peer["sealed"], &peer["blocked"]));

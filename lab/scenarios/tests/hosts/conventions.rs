@@ -1,4 +1,4 @@
-//! What runtimes and other plugins do by convention.
+//! Tests compatibility with the conventions of container runtimes and other CNI plugins.
 
 use serde_json::{Value, json};
 use tartan_scenarios::before::addresses;
@@ -6,7 +6,7 @@ use tartan_scenarios::{Container, Lab, Run, run_plugin};
 
 use crate::PATIENCE;
 
-/// Has a plugin of Debian's work on a container behind ours.
+/// Runs one of Debian's CNI plugins on a container, chained after Tartan's plugin.
 fn behind(container: &Container, plugin: &str, result: &Value) -> Run {
     let ours = container.command("ADD");
     let mut theirs = std::process::Command::new(format!("/usr/lib/cni/{plugin}"));
@@ -22,7 +22,7 @@ fn routes_by_the_gateway_can_be_added_in_every_pod() {
         let lab = Lab::up("t-hosts", &["--nodes", "1", "--pods", "0", "--family", "dual", "--set", &set]);
         let container = Container::make(&lab, "n1", 1);
         let result = container.call_with("ADD", &[("cniVersion", "1.0.0".into())]).ok().json();
-        // As a VPN client does for its server's address.
+        // Add host routes through the gateway, as a VPN client does for its server's address.
         let gateway = |family: &str| {
             let route = container.ip(&format!("{family} route show default"));
             route.split(' ').nth(2).expect("a gateway").to_owned()
@@ -44,10 +44,10 @@ fn podman_asks_for_addresses_by_the_arguments() {
     let result = run_plugin(&mut add, &container.conf()).0.ok().json();
     assert_eq!(addresses(&result), ["10.244.0.50/24"]);
     assert!(container.ip("link show eth0").contains("92:d0:c6:0a:29:35"));
-    // CRI-O checks each ADD at once.
+    // CRI-O calls CHECK right after each ADD.
     let check = container.call_with("CHECK", &[("prevResult", result), ("cniVersion", "1.1.0".into())]);
     assert_eq!(check.code, 0, "{check:?}");
-    // Others ask for it by the capability `mac`.
+    // Other runtimes request a MAC address through the `mac` capability.
     let other = Container::make(&lab, "n1", 2);
     let asked = json!({"mac": "92:d0:c6:0a:29:36"});
     let result = other.call_with("ADD", &[("runtimeConfig", asked)]).ok().json();
@@ -55,7 +55,7 @@ fn podman_asks_for_addresses_by_the_arguments() {
     let address = addresses(&result)[0].split('/').next().expect("an address").to_owned();
     crate::assert_reached(&lab, "p1", &address);
     other.del();
-    // The guards know the address, too.
+    // The anti-spoofing guards also accept the requested addresses.
     crate::assert_reached(&lab, "p1", "10.244.0.50");
     assert!(lab.full_within(PATIENCE).is_some());
     container.del();

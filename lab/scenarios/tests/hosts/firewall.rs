@@ -1,4 +1,4 @@
-//! The nodes' own firewall: all nodes are host endpoints, and a policy closes them.
+//! Tests the host firewall: all nodes are host endpoints, and a policy denies their traffic.
 
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
@@ -10,15 +10,15 @@ use tartan_scenarios::{Lab, holds_within, inside, policies};
 
 use crate::{OUTSIDE, PATIENCE};
 
-/// Stores that are asked over the network.
+/// The stores that agents reach over the network.
 const STORES: [&str; 2] = ["etcd", "gossip"];
-/// Ports of nodes: one that no policy closes, and one of others.
+/// Two ports on the nodes: a failsafe port, which no policy can close, and an ordinary port.
 const FAILSAFE: u16 = 22;
 const OTHER: u16 = 8080;
-/// How long nothing answers at a closed port.
+/// How long to wait for a connection before a port is considered closed.
 const SILENCE: Duration = Duration::from_millis(500);
 
-/// Every node is a host endpoint. The failsafe ports leave out those of the store.
+/// Makes every node a host endpoint. The failsafe ports do not include the store's ports.
 const HOSTS: &str = "
 apiVersion: projectcalico.org/v3
 kind: KubeControllersConfiguration
@@ -32,7 +32,8 @@ spec:
   failsafeInboundHostPorts: [{protocol: TCP, port: 22}]
   failsafeOutboundHostPorts: [{protocol: TCP, port: 22}]
 ";
-/// About the pods of every preset. Their connections arrive with the addresses of their nodes.
+/// A policy that denies the pod ranges of every preset. Pods' connections to other nodes are masqueraded, so it does not match
+/// them.
 const DENY_PODS: &str = "
 apiVersion: projectcalico.org/v3
 kind: GlobalNetworkPolicy
@@ -41,7 +42,8 @@ spec:
   selector: role == 'host'
   ingress: [{action: Deny, source: {nets: [10.244.0.0/16, 10.32.0.0/12]}}, {action: Allow}]
 ";
-/// Beside the host endpoint that the node has by itself, which is open. Without a profile it lets nobody in.
+/// A host endpoint for n1's uplink, in addition to the node's automatic one, which allows everything. It has no profile, so it
+/// denies all ingress.
 const LINK: &str = "
 apiVersion: projectcalico.org/v3
 kind: HostEndpoint
@@ -55,12 +57,12 @@ metadata: {name: closed}
 spec: {selector: role == 'host', types: [Ingress, Egress]}
 ";
 
-/// Whether a port of an address that should answer does.
+/// Returns true if a port accepts a connection. Uses a long timeout, for ports that are expected to be open.
 fn answers(from: &Path, address: &str, port: u16) -> bool {
     answers_within(PATIENCE, from, address, port)
 }
 
-/// Whether a port of an address that should not answer does not.
+/// Returns true if a port accepts no connection. Uses a short timeout, for ports that are expected to be closed.
 fn is_silent(from: &Path, address: &str, port: u16) -> bool {
     !answers_within(SILENCE, from, address, port)
 }
@@ -76,7 +78,7 @@ fn nodes_that_a_policy_closes_go_on() {
         let lab = Lab::up("t-firewall", &["--nodes", "2", "--pods", "1", "--store", store]);
         let [n1, n2, outside] = ["n1", "n2", "outside"].map(|place| lab.netns(place));
         let nodes = [("172.30.0.1", &n1), ("172.30.0.2", &n2)];
-        // An administrator's connection to a node is older than its firewall.
+        // Simulate an administrator's SSH session that was opened before the firewall was enabled.
         let address: IpAddr = nodes[0].0.parse().unwrap();
         let session = Stream::start(Kind::Ask, &outside, &n1, address, FAILSAFE);
         let listen = |(address, netns): (&str, &PathBuf)| {
@@ -91,11 +93,11 @@ fn nodes_that_a_policy_closes_go_on() {
             let from_outside = nodes.iter().all(|(address, _)| answers(&outside, address, port));
             from_outside && answers(&n1, nodes[1].0, port) && answers(&n2, nodes[0].0, port)
         };
-        assert!(is_open(FAILSAFE) && is_open(OTHER), "{store}: without a policy all is open");
+        assert!(is_open(FAILSAFE) && is_open(OTHER), "{store}: without a policy all ports must be open");
 
         policies::apply(&lab, DENY_PODS);
         let pod = lab.netns("default_p2");
-        assert!(answers(&pod, nodes[0].0, OTHER), "{store}: the pod's own address counts");
+        assert!(answers(&pod, nodes[0].0, OTHER), "{store}: the policy matched the pod's address instead of its node's");
         let told = lab.verb("n2", &["explain", "p2", "node:n1:8080"]);
         assert_eq!(told.code, 0, "{store}: {told:?}");
 
@@ -117,7 +119,7 @@ fn nodes_that_a_policy_closes_go_on() {
         assert!(answers(&n1, &own, 80), "{store}: a node does not reach its own pod");
         lab.in_pod("p1", &["ping", "-n", "-q", "-c1", "-W1", OUTSIDE]);
 
-        // An agent that starts behind its firewall finds the store, so the policy can be deleted again.
+        // An agent that starts with the firewall closed still reaches the store, so the policy can be deleted again.
         lab.end_agent("n2", Signal::SIGTERM);
         lab.start_healthy("n2");
         lab.verb("n2", &["delete", "globalnetworkpolicy", "closed"]).ok();

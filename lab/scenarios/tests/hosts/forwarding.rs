@@ -1,4 +1,4 @@
-//! Hosts on which the agent, not Docker, has enabled IP forwarding.
+//! Tests hosts on which the agent, and not Docker, has enabled IP forwarding.
 
 use std::process::Command;
 
@@ -8,10 +8,11 @@ use tempfile::TempDir;
 
 use crate::{PATIENCE, sh, told};
 
-/// Returns a directory with the script `start`, whose agent sees `settings` in `/etc/docker/daemon.json`.
+/// Returns a directory with a `start` script. It runs an agent that sees `settings` in `/etc/docker/daemon.json`.
 fn with_docker_settings(settings: &str) -> TempDir {
     let folder = tempfile::tempdir_in(programs()).unwrap();
-    // Another process writes the script: a file that this one has open for writing could not be executed.
+    // A child process writes the script, because executing a file fails (ETXTBSY) while this process or a fork has it open for
+    // writing.
     let script = r#"mkdir -p etc/docker; echo "$0" >etc/docker/daemon.json
         cat >start <<END
 #!/bin/sh

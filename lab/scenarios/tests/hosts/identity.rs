@@ -1,4 +1,4 @@
-//! Machines that are made from another one's disk, and machines that are started again.
+//! Tests the identity of nodes that are cloned from another machine's disk, or are rebooted.
 
 use std::process::Command;
 use std::time::Duration;
@@ -8,14 +8,15 @@ use tartan_scenarios::{Lab, run_command, wait_until};
 
 use crate::PATIENCE;
 
-/// The ids of nodes by their names, as a node knows them.
+/// Returns the name and ID of each node, as listed by `node`.
 fn ids(lab: &Lab, node: &str) -> Vec<(String, String)> {
     let nodes = lab.ask(node, &["nodes"]);
     let text = |row: &Value, key: &str| row[key].as_str().expect("text").to_owned();
     nodes.as_array().expect("a list").iter().map(|row| (text(row, "name"), text(row, "id"))).collect()
 }
 
-/// Gives a copied state folder this machine's own product id, as clones of some hypervisors keep the original's.
+/// Writes this machine's product ID into a copied state directory. This simulates hypervisors whose clones keep the original's
+/// product ID.
 fn keep_product(lab: &Lab, node: &str, own: &Value) {
     let file = lab.file(node, "state/machine.json");
     let mut copied: Value = serde_json::from_slice(&std::fs::read(&file).expect("an id")).expect("JSON");
@@ -38,7 +39,7 @@ fn clones_are_nodes_of_their_own(store: &[&str]) {
         std::fs::remove_dir_all(lab.file(node, "state")).expect("a state folder");
         let mut copy = Command::new("cp");
         run_command(copy.arg("-a").args([lab.file("n1", "state"), lab.file(node, "state")])).ok();
-        // One is known to be a copy by its machine, the other because the original lives.
+        // n2 is detected as a clone by its different product ID. n3 is detected because the original node is still running.
         if node == "n3" {
             keep_product(&lab, node, &serde_json::from_slice(&own).expect("JSON"));
         }
@@ -76,7 +77,7 @@ fn a_reboot_ends_pods_and_frees_their_addresses() {
     lab.lab(&["pod", "add", "other", "--node", "n2"]).ok();
     let id = lab.ask("n1", &["status"])["id"].clone();
     for boot in 0..3 {
-        // As many as a block has room for.
+        // Add as many pods as fit in one block.
         for pod in 0..4 {
             lab.lab(&["pod", "add", &format!("p{pod}"), "--node", "n1"]).ok();
         }
@@ -85,6 +86,6 @@ fn a_reboot_ends_pods_and_frees_their_addresses() {
         assert_eq!(lab.ask("n1", &["endpoints"]), Value::Array(Vec::new()), "after boot {boot}");
         assert_eq!(lab.ask("n1", &["status"])["id"], id);
     }
-    assert_eq!(lab.blocks("n1", "n1").len(), 1, "nobody needed a second block");
+    assert_eq!(lab.blocks("n1", "n1").len(), 1, "n1 must not need a second block");
     assert!(lab.full_within(Duration::from_secs(5)).is_some());
 }

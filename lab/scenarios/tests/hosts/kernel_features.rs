@@ -1,4 +1,4 @@
-//! Kernels without the nftables families `arp` and `bridge`, as Talos has them.
+//! Tests kernels that lack the nftables families `arp` and `bridge`, such as the kernel of Talos.
 
 use std::process::Command;
 
@@ -9,10 +9,11 @@ use tempfile::TempDir;
 
 use crate::{PATIENCE, sh, told};
 
-/// Returns a directory with programs for which the kernel lacks both families.
+/// Returns a directory with wrappers for Tartan's programs. They use `LD_PRELOAD` to make both families appear to be missing.
 fn without_families() -> TempDir {
     let folder = tempfile::tempdir_in(programs()).unwrap();
-    // Another process writes the scripts: a file that this one has open for writing could not be executed.
+    // A child process writes the scripts, because executing a file fails (ETXTBSY) while this process or a fork has it open for
+    // writing.
     let script = r#"cc -shared -fPIC -o no_family.so "$0" -ldl
         for name in tartan tartand tartan-cni; do
           printf '#!/bin/sh\nLD_PRELOAD=%s/no_family.so exec %s/%s "$@"\n' "$PWD" "$1" $name >$name; chmod +x $name

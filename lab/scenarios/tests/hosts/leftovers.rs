@@ -1,4 +1,4 @@
-//! Rules that a previous network has left, and pods that a change of preset has left behind.
+//! Tests the warnings about rules left by a previous network plugin, and about pods stranded by a change of preset.
 
 use serde_json::json;
 use tartan_scenarios::{Container, Lab, run_plugin, wait_until};

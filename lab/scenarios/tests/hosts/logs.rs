@@ -1,4 +1,4 @@
-//! An agent whose log cannot be written lives.
+//! Tests that an agent keeps running when its log cannot be written.
 
 use std::fs::File;
 use std::process::Stdio;
@@ -11,8 +11,8 @@ use tartan_scenarios::{Host, Lab};
 fn an_agent_outlives_whoever_takes_its_log() {
     let lab = Lab::up("t-hosts", &["--nodes", "1", "--pods", "0"]);
     let mut host = Host::new(&lab);
-    // A full disk, and a terminal or journal that has gone.
-    let full = || Stdio::from(File::options().write(true).open("/dev/full").expect("it is there"));
+    // Simulate a full disk, and a terminal or journal that has closed its end.
+    let full = || Stdio::from(File::options().write(true).open("/dev/full").expect("/dev/full exists"));
     let gone = || {
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
@@ -20,10 +20,10 @@ fn an_agent_outlives_whoever_takes_its_log() {
     };
     for log in [full(), gone()] {
         host.start_with(log);
-        // Each of these writes a line.
+        // Both the request and the signal make the agent write a log line.
         host.verb(&["delete", "clusternetwork", "none"]);
         let agent = Pid::from_raw(host.pid());
-        kill(agent, Signal::SIGTERM).expect("it runs");
+        kill(agent, Signal::SIGTERM).expect("the agent is running");
         assert_eq!(host.ended(), Some(0));
     }
 }

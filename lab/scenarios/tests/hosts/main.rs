@@ -1,10 +1,10 @@
-//! Hosts as people have them: cloned, rebooted, with several ways out, and with other programs that configure their network.
+//! Tests realistic hosts: cloned, rebooted, with several uplinks, or with other programs that configure their network.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 mod conventions;
@@ -27,13 +27,13 @@ use tartan_scenarios::{Lab, wait_until};
 const PATIENCE: Duration = Duration::from_secs(10);
 const OUTSIDE: &str = "192.0.2.2";
 
-/// Runs a shell command on a node, which must succeed.
+/// Runs a shell command on a node, and panics if it fails.
 #[track_caller]
 fn sh(lab: &Lab, node: &str, command: &str) -> String {
     lab.on_node(node, &["sh", "-ec", command])
 }
 
-/// A node's uplink and its addresses, as in `eth0 172.30.0.1/16`.
+/// Returns a node's uplink and its addresses, for example `eth0 172.30.0.1/16`.
 fn uplink(lab: &Lab, node: &str) -> String {
     let uplink = lab.status(node)["uplink"].clone();
     let addresses = uplink["addresses"].as_array().into_iter().flatten().filter_map(Value::as_str);
@@ -41,16 +41,16 @@ fn uplink(lab: &Lab, node: &str) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
-/// The messages of a node's conditions with this code.
+/// Returns the messages of a node's conditions with this code, one per line.
 fn told(lab: &Lab, node: &str, code: &str) -> String {
-    // A node may be unhealthy for it.
+    // The condition may make the node unhealthy, so do not require `status` to succeed.
     let conditions = lab.status(node)["conditions"].clone();
     let conditions =
         conditions.as_array().expect("a list").iter().filter(|condition| condition["code"] == code);
     conditions.map(|condition| condition["message"].as_str().expect("text").to_owned() + "\n").collect()
 }
 
-/// Takes a line out of an agent's configuration; the agent must be stopped.
+/// Removes a key from an agent's configuration file. The agent must be stopped.
 fn unset(lab: &Lab, node: &str, key: &str) {
     let file = lab.file(node, "tartand.toml");
     let text = std::fs::read_to_string(&file).expect("a configuration");

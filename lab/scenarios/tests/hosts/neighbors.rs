@@ -1,11 +1,11 @@
-//! Bridged pods are found at once, and find their gateway, whatever the host's settings are.
+//! Tests that bridged pods are resolved immediately, and can resolve their gateway whatever the host's settings are.
 
 use serde_json::json;
 use tartan_scenarios::{Container, Lab};
 
 use crate::sh;
 
-/// An address of a block, as in 10.244.0.0/24.
+/// Returns the address with host number `number` in a block such as 10.244.0.0/24.
 fn address_in(block: &str, number: u8) -> String {
     let (first, _) = block.split_once('/').expect("a block");
     first.strip_suffix(".0").map_or_else(|| format!("{first}{number}"), |first| format!("{first}.{number}"))
@@ -21,7 +21,7 @@ fn a_bridged_pod_is_reached_at_once_under_an_address_of_before() {
         let container = Container::make(&lab, "n1", number);
         container.call_with("ADD", &ask).ok();
         for address in ips.iter().map(String::as_str) {
-            // The node, a pod beside it and one of another node ask once each.
+            // The node, a pod on the same node and a pod on another node each send a single ping.
             sh(&lab, "n1", &format!("ping -n -q -c1 -W1 {address}"));
             lab.in_pod("p1", &["ping", "-n", "-q", "-c1", "-W1", address]);
             lab.in_pod("p2", &["ping", "-n", "-q", "-c1", "-W1", address]);
@@ -33,7 +33,7 @@ fn a_bridged_pod_is_reached_at_once_under_an_address_of_before() {
 #[test]
 fn a_bridged_pod_finds_its_gateway_whatever_answers_the_host_gives() {
     let lab = Lab::up("t-hosts", &["--nodes", "2", "--pods", "1", "--family", "dual"]);
-    // A strict ARP, and a firewall that knows nothing of neighbor discovery.
+    // Enable strict ARP, and add a firewall that does not allow neighbor discovery.
     let settings = "echo 2 >/proc/sys/net/ipv4/conf/all/arp_ignore
         nft 'add table inet filter; add chain inet filter input { type filter hook input priority filter; policy drop; }
         add rule inet filter input ct state established,related accept

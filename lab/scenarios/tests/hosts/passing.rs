@@ -1,5 +1,5 @@
-//! Policies about what a node passes on, about the port that was called, and about single packets: `tartan explain` has to say what
-//! becomes of connections.
+//! Tests host policies with `applyOnForward`, `preDNAT` and `doNotTrack`. `tartan explain` must predict what happens to each
+//! connection.
 
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
@@ -11,22 +11,23 @@ use tartan_scenarios::{Container, Lab, inside, policies};
 
 use crate::{OUTSIDE, PATIENCE};
 
-/// The outside host and the node, in each family.
+/// The addresses of the outside host and of the node, for IPv4 and for IPv6.
 const ENDS: [(&str, &str); 2] = [(OUTSIDE, "172.30.0.1"), ("2001:db8:ffff::2", "fd00:30::1")];
-/// Ports of programs on the node, of which no policy closes the first, and those that lead to a pod.
+/// Ports of servers on the node, of which the first is a failsafe port. `PUBLISHED` holds the host ports that are forwarded to
+/// a pod.
 const OWN: [u16; 2] = [22, 8082];
 const PUBLISHED: [(u16, u16); 2] = [(8080, 80), (8081, 81)];
-/// How long nothing answers at a closed port.
+/// How long to wait for a connection before a port is considered closed.
 const SILENCE: Duration = Duration::from_millis(500);
 
-/// Without a profile it lets nobody in.
+/// A host endpoint for n1's uplink. It has no profile, so it denies all ingress to the node.
 const LINK: &str = "
 apiVersion: projectcalico.org/v3
 kind: HostEndpoint
 metadata: {name: n1-eth0, labels: {role: link}}
 spec: {node: n1, interfaceName: eth0}
 ";
-/// Policies that take each other's place, and the ports that answer then.
+/// Policy specs that are applied one after another, each with the ports that must then be open.
 const POLICIES: [(&str, &[u16]); 4] = [
     ("ingress: [{action: Allow, protocol: TCP, destination: {ports: [80]}}]", &[22, 8080]),
     (
@@ -34,7 +35,7 @@ const POLICIES: [(&str, &[u16]); 4] = [
          {action: Allow, protocol: TCP, destination: {ports: [8082]}}]",
         &[22, 8081, 8082],
     ),
-    // Answers are judged by themselves.
+    // Without connection tracking, replies are evaluated separately, so port 8082 also needs an egress rule.
     (
         "doNotTrack: true, ingress: [{action: Allow, protocol: TCP, destination: {ports: [8082]}}]",
         &[22, 8080, 8081],
@@ -69,7 +70,7 @@ fn a_node_passes_on_what_its_policies_let_pass() {
     }
 }
 
-/// Asserts that of all ports only these answer to the outside host, and that `tartan explain` knows that.
+/// Asserts that the outside host can connect to exactly the ports in `open`, and that `tartan explain` agrees.
 #[track_caller]
 fn assert_answers(lab: &Lab, about: &str, open: &[u16]) {
     let outside = lab.netns("outside");

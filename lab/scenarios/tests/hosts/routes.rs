@@ -1,4 +1,4 @@
-//! Routes and rules of other programs that win over ours.
+//! Tests routes and routing rules of other programs that take precedence over Tartan's.
 
 use tartan_scenarios::{Lab, wait_until};
 
@@ -7,7 +7,7 @@ use crate::{PATIENCE, sh, told};
 #[test]
 fn what_a_network_manager_puts_on_our_links_goes() {
     let lab = Lab::up("t-hosts", &["--nodes", "2", "--pods", "1"]);
-    // A wireless link, as dhcpcd sets it up, which then takes a tunnel for a better wire.
+    // Simulate dhcpcd: it gives a wireless uplink a high metric, and then treats the tunnel device as a better, wired link.
     let manager = "ip address add 172.30.0.1/16 dev tartan.1 noprefixroute 2>/dev/null || true
         ip route add 172.30.0.0/16 dev tartan.1 src 172.30.0.1 metric 4";
     let wireless =
@@ -23,7 +23,7 @@ fn what_a_network_manager_puts_on_our_links_goes() {
     }
     assert!(lab.full_within(PATIENCE).is_some());
     lab.wait_until_healthy(&["n1"]);
-    // Nothing is repaired again and again.
+    // The plan is empty, so the agent is not stuck in a repair loop.
     assert_eq!(
         lab.ask("n1", &["plan"])["steps"].as_array().map_or(0, Vec::len),
         0,
@@ -61,7 +61,7 @@ fn routes_and_rules_that_win_elsewhere_are_named() {
     assert_eq!(advice, "ip rule add to 10.244.0.0/16 lookup main priority 49");
     sh(&lab, "n1", advice);
     assert!(lab.full_within(PATIENCE).is_some());
-    wait_until("all is well", PATIENCE, || told(&lab, "n1", "OtherRouteWins").is_empty());
+    wait_until("the condition is cleared", PATIENCE, || told(&lab, "n1", "OtherRouteWins").is_empty());
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn peers_blames_a_rule_as_long_as_it_is_there() {
     );
     let blames_rule = || lab.ask("n1", &["peers"]).to_string().contains("route or rule");
     wait_until("the rule explains the loss", PATIENCE, blames_rule);
-    // No rule can come before this one.
+    // The foreign rule has priority 0, so no rule can be added before it.
     assert!(told(&lab, "n1", "OtherRouteWins").contains("give that rule a higher priority number"));
     sh(&lab, "n1", "ip rule del lookup 77 priority 0");
     assert!(!blames_rule());

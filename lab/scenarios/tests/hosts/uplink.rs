@@ -1,4 +1,4 @@
-//! The interface to the other nodes, where a host has several, or none.
+//! Tests the choice of the uplink, the interface to the other nodes, on hosts that have several candidates or none.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::{OUTSIDE, PATIENCE, assert_reached, sh, told, unset, uplink};
 #[test]
 fn a_virtual_address_is_not_the_nodes() {
     let lab = Lab::up("t-hosts", &["--nodes", "2", "--pods", "1", "--set", "paths=[direct, vxlan]"]);
-    // A virtual address lasts, and that of DHCP does not.
+    // A virtual IP address is permanent, whereas the node's own address from DHCP has a limited lifetime.
     for node in ["1", "2"] {
         let address = format!("172.30.0.{node}/16 dev eth0 valid_lft 3600 preferred_lft 3600");
         sh(
@@ -44,15 +44,15 @@ fn of_several_ways_out_the_one_in_use_stays() {
     sh(&lab, "n1", cards);
     lab.start_healthy("n1");
     assert_eq!(uplink(&lab, "n1"), "eth0 172.30.0.1/16");
-    // A modem, by which the machine has a better way out than by its network.
+    // Add a modem whose default route has a lower metric than that of the wired network.
     let modem = "ip route del default; ip route add default via 172.30.255.254 metric 100
         ip link add usb0 type veth peer name modem; ip link set usb0 up; ip link set modem up
         ip address add 192.168.8.100/24 dev usb0; ip route add default via 192.168.8.1 metric 50";
     sh(&lab, "n1", modem);
-    wait_until("the better way is told", PATIENCE, || told(&lab, "n1", "OtherDefaultRoute").contains("usb0"));
+    wait_until("the preferred default route is reported", PATIENCE, || told(&lab, "n1", "OtherDefaultRoute").contains("usb0"));
     assert_eq!(uplink(&lab, "n1"), "eth0 172.30.0.1/16");
     lab.assert_full(2, &[]);
-    // The way of before goes and comes: the node stays where it is, also if its agent is started meanwhile.
+    // The node keeps its uplink when the uplink's default route disappears, even if the agent restarts in the meantime.
     sh(&lab, "n1", "ip route del default via 172.30.255.254");
     lab.end_agent("n1", Signal::SIGKILL);
     lab.start_healthy("n1");
@@ -64,7 +64,7 @@ fn of_several_ways_out_the_one_in_use_stays() {
 fn forwarding_by_the_uplink_comes_back() {
     let lab = Lab::up("t-hosts", &["--nodes", "1", "--pods", "1"]);
     assert_reached(&lab, "p1", OUTSIDE);
-    // As systemd-networkd does with each link that it manages.
+    // Disable forwarding on the uplink, as systemd-networkd does on each link that it manages.
     sh(&lab, "n1", "echo 0 >/proc/sys/net/ipv4/conf/eth0/forwarding");
     let is_back = || sh(&lab, "n1", "cat /proc/sys/net/ipv4/conf/eth0/forwarding") == "1\n";
     wait_until("forwarding is back", PATIENCE, is_back);
@@ -75,7 +75,7 @@ fn forwarding_by_the_uplink_comes_back() {
 fn addresses_of_single_hosts_are_on_their_link() {
     let lab =
         Lab::up("t-hosts", &["--nodes", "2", "--pods", "1", "--family", "ipv6", "--set", "paths=[direct]"]);
-    // DHCPv6 gives the address, and a router tells the prefix.
+    // DHCPv6 assigns a /128 address, and a router advertisement provides the on-link prefix.
     for node in ["1", "2"] {
         let change = format!(
             "ip address del fd00:30::{node}/64 dev eth0; ip address add fd00:30::{node}/128 dev eth0 nodad
@@ -95,7 +95,7 @@ fn a_nodes_address_may_be_on_the_loopback_interface() {
         let name = format!("n{node}");
         lab.end_agent(&name, Signal::SIGTERM);
         unset(&lab, &name, "interface");
-        // Links have no addresses of their own, and routes say which one to take.
+        // The links have no addresses of their own, and the routes specify the source address.
         let change = format!(
             "ip address add 10.99.0.{node}/32 dev lo; ip address flush dev eth0; ip route add 172.30.255.254 dev eth0
              ip route add 10.99.0.{other} dev eth0 src 10.99.0.{node}
@@ -104,7 +104,7 @@ fn a_nodes_address_may_be_on_the_loopback_interface() {
         sh(&lab, &name, &change);
     }
     lab.start_agent("n1");
-    // The same by name.
+    // n1 detects the loopback interface automatically. On n2, configure it by name.
     let file = lab.file("n2", "tartand.toml");
     let text = std::fs::read_to_string(&file).expect("a configuration");
     std::fs::write(&file, text + "interface = \"lo\"\n").expect("to write");
@@ -118,7 +118,7 @@ fn a_nodes_address_may_be_on_the_loopback_interface() {
     let uplink = lab.status("n2")["uplink"].clone();
     assert_eq!(uplink["mtu"], lab.status("n1")["uplink"]["mtu"]);
     lab.wait_until_healthy(&["n1", "n2"]);
-    assert!(uplink["mtu"].as_u64().expect("a number") < 9500, "that of the wire: {uplink}");
+    assert!(uplink["mtu"].as_u64().expect("a number") < 9500, "expected the MTU of the physical link: {uplink}");
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn a_machine_without_a_network_runs_its_pods() {
     let lab = Lab::up("t-hosts", &["--nodes", "1", "--pods", "0"]);
     lab.end_agent("n1", Signal::SIGTERM);
     unset(&lab, "n1", "interface");
-    // No cable, no answer of DHCP, and nothing is known of before.
+    // Simulate a first start without a network: no carrier, no DHCP lease, and no saved state.
     sh(&lab, "n1", "ip address flush dev eth0; ip link set eth0 down");
     std::fs::remove_file(lab.file("n1", "state/records.db")).expect("records");
     lab.start_agent("n1");
@@ -134,11 +134,11 @@ fn a_machine_without_a_network_runs_its_pods() {
         lab.lab(&["pod", "add", pod, "--node", "n1"]).ok();
     }
     lab.assert_full(2, &[]);
-    // What goes, goes.
+    // Deleting a pod also works without an uplink.
     lab.lab(&["pod", "rm", "p2"]).ok();
     let links = || sh(&lab, "n1", "ip -o link").matches(": tt").count();
     wait_until("the link of a pod that was deleted is gone", PATIENCE, || links() == 1);
-    // An isolated network has no way out.
+    // Connect the node to an isolated network, which has no default route.
     sh(&lab, "n1", "ip link set eth0 up; ip address add 172.30.0.1/16 dev eth0");
     wait_until("the uplink is found", PATIENCE, || uplink(&lab, "n1") == "eth0 172.30.0.1/16");
     lab.wait_until_healthy(&["n1"]);

@@ -1,10 +1,10 @@
-//! Nodes that leave the cluster, by themselves or taken out by others, and nodes that Tartan is taken off.
+//! Tests nodes that leave the cluster or are removed by another node, and uninstalling Tartan from a node.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 mod uninstall;
@@ -15,11 +15,11 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tartan_scenarios::{Container, Lab, figures, holds_within, wait_until};
 
-/// How long the others may take to hear of a change, and how long that is waited for.
+/// The promised time for other nodes to learn of a change. Tests wait for up to `PATIENCE`, because the machine may be busy.
 const AT_ONCE: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Whether something comes true, for which a second is promised.
+/// Waits for a condition that is promised within one second, and reports the time taken. Returns true if it became true.
 fn holds_at_once(what: &str, holds: impl FnMut() -> bool) -> bool {
     let start = Instant::now();
     let is_so = holds_within(PATIENCE, holds);
@@ -27,17 +27,18 @@ fn holds_at_once(what: &str, holds: impl FnMut() -> bool) -> bool {
     is_so
 }
 
-/// What a node's kernel has of a peer: its underlay address and its block.
+/// Returns the lines of a node's routes, neighbors, FDB and ruleset that contain one of `marks`: a peer's underlay address or
+/// block.
 fn traces(lab: &Lab, node: &str, marks: &[&str]) -> Vec<String> {
     let asks =
         ["ip route", "ip -6 route", "ip neighbor show nud permanent", "bridge fdb", "nft list ruleset"];
     let told = asks.map(|ask| lab.on_node(node, &ask.split(' ').collect::<Vec<_>>())).join("\n");
-    // Ranges are of networks.
+    // Lines with /16 or /56 describe a network's whole pool, not a peer.
     let single = told.lines().filter(|line| !line.contains("/16") && !line.contains("/56"));
     single.filter(|line| marks.iter().any(|mark| line.contains(mark))).map(String::from).collect()
 }
 
-/// The first address of a block.
+/// Returns the first address of a block.
 fn first(block: &str) -> &str {
     block.split('/').next().expect("an address")
 }
@@ -79,7 +80,7 @@ fn a_node_that_leaves_is_forgotten_at_once() {
     let cleared = lab.lab(&["fault", "clear"]);
     assert!(cleared.code == 1 && cleared.stderr.contains("node n1: its agent exited"), "{cleared:?}");
 
-    // Whoever starts the agent again has it join anew.
+    // Starting the agent again makes the node rejoin the cluster.
     lab.start_healthy("n1");
     lab.lab(&["pod", "rm", "p1"]).ok();
     lab.lab(&["pod", "add", "p1", "--node", "n1"]).ok();
@@ -117,7 +118,7 @@ fn a_dead_node_is_taken_out_by_its_name_once_its_lease_is_over() {
         assert!(alive.code == 1 && alive.stderr.contains("node n3 is alive"), "{alive:?}");
     }
     assert_eq!(lab.blocks("n2", "n3"), given);
-    // As time would.
+    // Simulate the expiry of the lease.
     let store = rusqlite::Connection::open(lab.file("store", "tartan.db")).unwrap();
     store.execute("UPDATE lease SET expires_ms = 1 WHERE name = 'n3'", []).unwrap();
     drop(store);
@@ -132,7 +133,7 @@ fn a_dead_node_is_taken_out_by_its_name_once_its_lease_is_over() {
     });
     assert!(is_unlisted, "{}", lab.ask("n1", &["nodes"]));
     assert_eq!(lab.verb("n1", &["node", "leave", "n3"]).code, 1);
-    // It may come back.
+    // The removed node can join again.
     lab.start_healthy("n3");
     wait_until("n1 knows the new block of n3", PATIENCE, || lab.blocks("n1", "n3").len() == 1);
 }
@@ -143,7 +144,7 @@ fn a_node_whose_store_does_not_answer_stays_as_it_is() {
     let container = Container::make(&lab, "n1", 1);
     let away = lab.file("store", "").with_extension("away");
     std::fs::rename(lab.file("store", ""), &away).unwrap();
-    wait_until("the agent knows", Duration::from_secs(15), || lab.verb("n1", &["status"]).code == 1);
+    wait_until("the agent notices the missing store", Duration::from_secs(15), || lab.verb("n1", &["status"]).code == 1);
     let refused = lab.verb("n1", &["node", "leave", "--force"]);
     assert_eq!(refused.code, 3, "{refused:?}");
     assert!(refused.stderr.contains("nothing was changed"), "{refused:?}");

@@ -1,4 +1,4 @@
-//! `tartan uninstall` leaves the node as it was.
+//! Tests that `tartan uninstall` restores the node to its state before the installation.
 
 use std::fs::{self, File};
 use std::os::fd::AsFd;
@@ -16,8 +16,9 @@ use tartan_scenarios::{Host, IN_ANOTHER_ROOT, Lab, Seen, holds_within, programs,
 
 use crate::{PATIENCE, holds_at_once};
 
-/// Makes two folders mount points, and runs a command. The agent mounted a BPF file system in one of them. A container sees that
-/// mount once; a second one, hidden below, would keep its folder busy (rmdir(2)).
+/// Shell script that turns two directories into mount points, and then runs a command. The agent has mounted a BPF file system
+/// in one of them. The script keeps only one copy of that mount, as in a container, because a second, hidden copy would make
+/// rmdir(2) fail with EBUSY.
 const AS_IN_A_CONTAINER: &str = r#"
 for folder in "$1" "$2"; do
     mount --rbind "$folder" /mnt || exit
@@ -26,7 +27,7 @@ for folder in "$1" "$2"; do
 done
 shift 2 && exec "$@""#;
 
-/// A pod of the visiting node; its namespace goes with this.
+/// A pod on the node under test. Its network namespace is deleted on drop.
 struct Pod(String);
 
 impl Pod {
@@ -34,7 +35,7 @@ impl Pod {
     fn add(host: &Host<'_>, number: usize) -> Pod {
         let pod = Pod(format!("tartan-test-uninstall-{}-{number}", std::process::id()));
         let made = netns::create(&pod.0).expect("a namespace");
-        Rtnl::open_in(made.as_fd()).expect("it").set_up(&"lo".parse().expect("a name")).expect("up");
+        Rtnl::open_in(made.as_fd()).expect("a netlink socket").set_up(&"lo".parse().expect("a name")).expect("up");
         let conf: Value = json!({"cniVersion": "1.1.0", "name": "tartan", "type": "tartan-cni",
             "socket": host.socket(), "network": "default"});
         let mut plugin = Command::new(programs().join("tartan-cni"));
@@ -52,7 +53,7 @@ impl Pod {
 
 impl Drop for Pod {
     fn drop(&mut self) {
-        // What is gone already need not be removed.
+        // The namespace may be gone already.
         let _ = netns::remove(&self.0);
     }
 }
@@ -66,7 +67,8 @@ fn lab(attachment: &str) -> Lab {
 
 #[track_caller]
 fn assert_as_it_was(before: &Seen, host: &Host<'_>) {
-    // A pod's namespace ends some time after its last name: the kernel ends those of all tests one after the other.
+    // A pod's namespace is destroyed some time after its name is removed, because the kernel cleans up the namespaces of all
+    // tests one by one.
     let mut difference = String::new();
     let same = holds_within(PATIENCE, || {
         difference = before.difference(&host.seen());
@@ -148,7 +150,8 @@ fn the_uplinks_qdisc_stays_if_another_program_added_it_or_uses_it() {
 fn with_the_agent_dead_and_pods_there() {
     let lab = lab("routed");
     let mut host = Host::new(&lab);
-    // Somebody else's socket where the agent's will be, and settings that its switches change along.
+    // Create another program's socket in the agent's run directory. Also set sysctls that the kernel changes as a side effect
+    // when the agent enables forwarding.
     fs::create_dir(host.path("run")).unwrap();
     let _others = UnixListener::bind(host.path("run/others.sock")).unwrap();
     for setting in [
@@ -163,7 +166,7 @@ fn with_the_agent_dead_and_pods_there() {
     let before = host.seen();
     host.install();
     let pods = [Pod::add(&host, 1), Pod::add(&host, 2)];
-    // Without a tunnel the node's own addresses are on a link that is not ours.
+    // Without a tunnel device, the node's own addresses are on the loopback interface, which Tartan does not own.
     let pools = "pools: [{cidr: 10.244.0.0/16}, {cidr: \"fd00:10:244::/56\"}]";
     lab.apply("default", &format!("{{{pools}, paths: [direct], attachment: routed}}")).ok();
     assert!(holds_at_once("its addresses are on another link", || {
@@ -171,7 +174,7 @@ fn with_the_agent_dead_and_pods_there() {
         all.contains(" 10.244.") && all.contains(" fd00:10:244:")
     }));
     host.kill();
-    assert!(host.path("etc/metrics.sock").exists() && host.socket().exists(), "it was killed");
+    assert!(host.path("etc/metrics.sock").exists() && host.socket().exists(), "a killed agent leaves its sockets behind");
     fs::create_dir(host.path("run/.tartand.sock")).unwrap();
     let plan = host.uninstall(&["--dry-run", "-o", "json"]).ok().json();
     assert_eq!(plan["agent"], "stopped");
@@ -194,7 +197,8 @@ fn with_half_of_it_missing() {
     host.install();
     let pod = Pod::add(&host, 1);
     host.kill();
-    // The folders, the configuration and part of the kernel are gone; somebody else's is to stay.
+    // Remove the agent's directories and part of its kernel state. Also add other programs' routes, rules and tables, which
+    // must stay.
     fs::remove_dir_all(host.path("state")).unwrap();
     remove_folder(&host.path("run")).unwrap();
     lab.on_node("outside", &["nft", "delete", "table", "bridge", "tartan"]);
@@ -226,7 +230,7 @@ fn with_half_of_it_missing() {
     lab.on_node("outside", &["ip", "route", "delete", "10.7.0.0/16", "dev", "lo"]);
     lab.on_node("outside", &["ip", "rule", "delete", "priority", "8500"]);
     lab.on_node("outside", &["nft", "delete", "table", "inet", "others"]);
-    // What the settings were is not known any more: that is left to whoever lost the file.
+    // The original sysctl values were lost with the state directory, so the user has to restore them.
     for setting in [
         "net.ipv4.ip_forward=0",
         "net.ipv6.conf.all.forwarding=0",
@@ -239,7 +243,7 @@ fn with_half_of_it_missing() {
     }
     assert_as_it_was(&before, &host);
     drop(pod);
-    // The entry in the store is left to the others, who may take it out when its lease is over.
+    // The node's entry stays in the store. Another node can remove it after its lease expires.
     assert_eq!(nodes(&lab), 2);
 }
 
@@ -263,7 +267,7 @@ fn with_the_store_gone_and_the_agent_alive() {
     assert_as_it_was(&before, &host);
 }
 
-/// Etcd is named by the environment, with keys that are not in the file.
+/// The etcd store is configured through environment variables, which are not in the configuration file.
 #[test]
 fn with_etcd_gone_and_the_agent_dead() {
     let lab = lab("routed");
@@ -295,7 +299,7 @@ fn what_was_done_is_told_when_the_agent_runs_again() {
     let lab = lab("routed");
     let mut host = Host::new(&lab);
     host.install();
-    // As its supervisor's next one would, and before anybody else can.
+    // Hold the lock as an agent restarted by its supervisor would, before `uninstall` can take it.
     let path = host.path("state/tartand.lock");
     fs::remove_file(&path).unwrap();
     let next = Flock::lock(File::create(&path).unwrap(), FlockArg::LockExclusiveNonblock).unwrap();
@@ -305,8 +309,8 @@ fn what_was_done_is_told_when_the_agent_runs_again() {
     let told = refused.json();
     assert_eq!(told["blocks"].as_array().map(Vec::len), Some(2), "{told}");
     assert!(told["failed"].to_string().contains("was started again"), "{told}");
-    assert!(host.path("net.d/10-tartan.conflist").exists(), "that agent is still to be called");
-    assert!(host.path("bin/tartan-cni").exists(), "that agent is still to be called");
+    assert!(host.path("net.d/10-tartan.conflist").exists(), "the restarted agent still needs its CNI files");
+    assert!(host.path("bin/tartan-cni").exists(), "the restarted agent still needs its CNI files");
     drop(next);
     host.uninstall(&["--yes"]).ok();
     assert!(!host.path("net.d/10-tartan.conflist").exists());
@@ -317,7 +321,7 @@ fn who_interrupts_it_is_told_to_run_it_again() {
     let lab = lab("routed");
     let mut host = Host::new(&lab);
     host.install();
-    // It waits for this lock once the agent has left.
+    // `uninstall` waits for this lock after the agent has left the cluster.
     let path = host.path("state/tartand.lock");
     fs::remove_file(&path).unwrap();
     let next = Flock::lock(File::create(&path).unwrap(), FlockArg::LockExclusiveNonblock).unwrap();
@@ -351,7 +355,7 @@ fn an_agent_that_does_not_answer_is_in_the_way() {
     host.uninstall(&["--yes"]).ok();
 }
 
-/// The Debian package calls it like this when it is removed.
+/// The Debian package runs `tartan uninstall --package` when it is removed.
 #[test]
 fn a_package_takes_only_an_agent_with_its_own_root_folder_along() {
     let lab = lab("routed");
@@ -369,7 +373,7 @@ fn a_package_takes_only_an_agent_with_its_own_root_folder_along() {
     assert_eq!(host.ended(), Some(0));
 }
 
-/// In a container the agent's folders are mount points, which stay.
+/// In a container, the agent's directories are mount points. They are emptied but not removed.
 #[test]
 fn where_its_folders_are_mount_points() {
     let lab = lab("routed");

@@ -1,4 +1,4 @@
-//! Disks that are full or read-only.
+//! Tests agents whose disks are full or read-only.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use tartan_scenarios::{Container, Lab, Probe, Run, Small};
 
 use crate::harness::{kernel, reasons, refused, value, wait_healthy};
 
-/// Room for both databases and a little more.
+/// Size of each small disk: enough for both databases and a little more.
 const ROOM: &str = "640k";
 
 fn lab_on_small_disks(name: &str) -> (Lab, [Small; 2]) {
@@ -26,14 +26,14 @@ fn lab_on_small_disks(name: &str) -> (Lab, [Small; 2]) {
     (lab, disks)
 }
 
-/// Calls the plugin for one container after the other until something more must be kept than there is room for: a
-/// write-ahead log has some of its own.
+/// Runs a CNI command for one container after another, and returns the first failure. The first calls may succeed on a full
+/// disk, because the write-ahead log has some space left.
 fn until_refused<'a>(containers: &'a [Container], command: &str) -> (&'a Container, Run) {
     let mut runs = containers.iter().map(|container| (container, container.call(command).0));
     runs.find(|(_, run)| run.code != 0).expect("a disk that gets full")
 }
 
-/// Waits until a link is down or gone.
+/// Returns true if a link on n1 is down or does not exist.
 fn is_shut(lab: &Lab, link: &str) -> bool {
     let links = lab.on_node("n1", &["ip", "-o", "link"]);
     links.lines().filter(|line| line.contains(link)).all(|line| line.contains("state DOWN"))
@@ -61,7 +61,7 @@ fn a_full_disk_refuses_pods_keeps_traffic_and_heals_without_a_restart() {
     let (refused, run) = until_refused(&containers, "ADD");
     assert_eq!(run.json()["code"], 11, "{run:?}");
     assert!(run.stdout.contains("full"), "{run:?}");
-    // Nothing of it is there: the same container has the same right as any other.
+    // The failed ADD left nothing behind, so a retry fails in the same way and does not change the kernel.
     let before = kernel(&lab, "n1");
     let (run, _) = refused.call("ADD");
     assert_eq!(run.json()["code"], 11, "{run:?}");
@@ -69,12 +69,12 @@ fn a_full_disk_refuses_pods_keeps_traffic_and_heals_without_a_restart() {
     let reason = reasons(&lab, "n1").join("; ");
     assert!(reason.contains("cannot write a pod record") && reason.contains("full"), "{reason}");
 
-    // A pod that its runtime is done with is shut, whether that can be written down or not.
+    // DEL disables the pod's interface even if the agent cannot save that change.
     let (run, _) = there.call("DEL");
     assert_eq!(run.json()["code"], 11, "{run:?}");
     assert!(run.stdout.contains("its interface is disabled, but"), "{run:?}");
     assert!(is_shut(&lab, &link));
-    // Its address is not free: the next agent would bring it back with the record.
+    // The pod's address stays allocated, because a restarted agent would restore the pod from its saved record.
     let address = result["ips"][0]["address"].as_str().unwrap();
     assert!(lab.ask("n1", &["endpoints"]).to_string().contains(address.split('/').next().unwrap()));
 
@@ -83,7 +83,7 @@ fn a_full_disk_refuses_pods_keeps_traffic_and_heals_without_a_restart() {
     }
     wait_healthy(&lab, "n1");
     wait_healthy(&lab, "n2");
-    // The agent has let it go by itself; a second DEL is welcome.
+    // The agent has completed the deletion by itself, and a repeated DEL still succeeds.
     assert!(!lab.ask("n1", &["endpoints"]).to_string().contains(&link));
     there.del();
     refused.add();
@@ -108,7 +108,8 @@ fn what_was_let_go_without_a_record_goes_when_the_runtime_asks_the_next_agent_ag
     assert_eq!(there.call("DEL").0.json()["code"], 11);
     lab.end_agent("n1", Signal::SIGKILL);
     std::fs::remove_file(full).unwrap();
-    // The record is there and says that it is wanted; its runtime has not heard that it is gone, and asks again.
+    // The saved record still lists the pod as active. The runtime's DEL failed, so the runtime retries it with the restarted
+    // agent.
     lab.start_agent("n1");
     there.del();
     assert!(!lab.ask("n1", &["endpoints"]).to_string().contains(&link));
@@ -138,8 +139,8 @@ fn what_is_so_whether_it_can_be_written_down_or_not_is_written_down_later() {
 #[test]
 fn a_read_only_state_folder_is_refused_and_the_traffic_goes_on() {
     let (lab, disks) = lab_on_small_disks("t-readonly");
-    // A kernel that has a file open for writing does not make its file system read-only (fs/super.c,
-    // reconfigure_super): for a running agent this is the full disk of above.
+    // The kernel refuses to remount a file system read-only while a file is open for writing (fs/super.c, reconfigure_super),
+    // so stop the agent first. For a running agent, write errors are covered by the full-disk tests above.
     lab.end_agent("n1", Signal::SIGKILL);
     let before = kernel(&lab, "n1");
     disks[0].read_only(true);

@@ -1,4 +1,4 @@
-//! Plays the steps of a script on one lab.
+//! Runs the steps of a generated test script on one lab.
 
 use std::thread::sleep;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The traffic and the changes that a seed generates.
+//! Generates a test script of traffic and cluster changes from a seed.
 
 use tartan_model::Family;
 use tartan_scenarios::Chance;
@@ -6,15 +6,15 @@ use tartan_scenarios::Chance;
 use super::stray::Stray;
 use crate::testbed::{BRIDGED_CANAL, CALICO, CANAL};
 
-/// The pods' MTU, and the underlay's while it is narrow.
+/// The pods' MTU. `NARROW_MTU` is the underlay's MTU while a script lowers it.
 pub(super) const MTU: usize = 1400;
 pub(super) const NARROW_MTU: usize = 1350;
-/// The first two backends are on `n2`, and the last one is on `n1`, with the client.
+/// Number of backend pods. The first two are on `n2`, and the last one is on `n1`, with the client.
 pub(super) const BACKENDS: usize = 3;
 
 pub(super) const SLOTS: usize = 6;
 const EPISODES: usize = 36;
-/// Longer than the lease of a cache entry.
+/// Duration of an idle step. It is longer than the lease (lifetime) of a cache entry.
 const IDLE_MS: u64 = 1100;
 const MAX_IDLE_STEPS: usize = 2;
 
@@ -36,7 +36,7 @@ pub(super) enum Target {
     NodePort,
 }
 
-/// A pair of ports. All its connections reuse them.
+/// A pair of client and server ports that successive connections reuse.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Slot {
     pub(super) is_tcp: bool,
@@ -44,10 +44,10 @@ pub(super) struct Slot {
     pub(super) target: Target,
 }
 
-/// What applications do on one slot. Only `Exchange` opens a connection.
+/// An application's action on one [`Slot`]. Only `Exchange` opens a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Traffic {
-    /// Requests and responses, in turns.
+    /// Alternating requests and responses.
     Exchange {
         count: usize,
         size: usize,
@@ -82,7 +82,7 @@ pub(super) enum Change {
     Replace(usize),
     /// Makes the policy deny all slots, or allow them again.
     Deny(bool),
-    /// Makes the nodes prefer a path.
+    /// Makes the nodes prefer the named data path, such as `vxlan`.
     Path(&'static str),
     /// Lowers the MTU between the nodes, or restores it.
     Narrow(bool),
@@ -193,9 +193,9 @@ impl Generator {
         }
     }
 
-    /// Returns true if conntrack may have picked up the slot's connection in the middle. It then accepts a stray FIN or reset.
-    /// After a reset from the server, the next connection reuses that entry (`nf_conntrack_tcp_packet`). Accepted: the fast path may
-    /// stop such segments.
+    /// Returns true if conntrack may have started to track the slot's connection midstream. Conntrack then accepts a stray FIN
+    /// or reset. After a reset from the server, the next connection reuses that entry (`nf_conntrack_tcp_packet`). The fast
+    /// path may drop such segments, which is an accepted difference.
     fn is_unchecked(&self, slot: usize) -> bool {
         let latest = self.script.steps.iter().rev().find_map(|step| match *step {
             Step::Change(Change::Forget { slot: it, .. }) if it == slot => Some(true),
@@ -207,7 +207,8 @@ impl Generator {
         latest == Some(true)
     }
 
-    /// Adds steps after which no packet awaits a retransmission, because its time would differ between two labs.
+    /// Adds a group of steps for a random slot. No retransmission is pending after the group, because its timing would differ
+    /// between the two labs.
     fn add_episode(&mut self) {
         let slot = self.below(SLOTS);
         let (one, other) = self.one_of(&[(End::Client, End::Server), (End::Server, End::Client)]);

@@ -6,7 +6,7 @@ use etherparse::{LinkHeader, NetHeaders, PacketHeaders, TransportHeader};
 
 use crate::host::Tap;
 
-/// The size of the message whose frame is the model for a stray segment.
+/// Size of the message whose captured frame is the template for an out-of-window segment.
 pub(crate) const MARKER_SIZE: usize = 37;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,7 +16,7 @@ pub(crate) enum Stray {
     Data,
 }
 
-/// Sends a stray segment from the link on which `tap` has seen a message leave.
+/// Sends an out-of-window segment on the link of `tap`, using the captured frame of `message` as a template.
 pub(crate) fn send(tap: &Tap, message: &[u8], kind: Stray, is_ahead: bool) {
     let mut frames = std::iter::from_fn(|| tap.0.receive(Duration::from_secs(1)).unwrap());
     let model = frames.find(|frame| frame.ends_with(message)).expect("the message's frame");

@@ -1,4 +1,4 @@
-//! `tartan lab`: a cluster on this machine. Here it is only parsed; [`tartan_netlab`] does it.
+//! Command-line arguments of `tartan lab`, which runs a cluster on this machine. [`tartan_netlab`] implements the lab.
 
 mod fault;
 mod run;
@@ -113,14 +113,14 @@ Examples:
   tartan lab store wipe"
     )]
     Store(StoreVerb),
-    /// The process of a pod of the demo
+    /// Run the workload of a demo pod
     #[command(hide = true)]
     Demo {
         /// The pod
         #[arg(long)]
         pod: PodName,
     },
-    /// The responder of a pod
+    /// Answer connectivity probes in a pod
     #[command(hide = true)]
     Respond {
         /// The pod
@@ -330,7 +330,7 @@ enum PodVerb {
         /// The pod's name
         pod: Name,
         /// The node to run the pod on
-        // Of the same name and type as the flag of every other verb, which clap takes for the same.
+        // This flag must have the same name and type as the global `--node` flag, because clap treats the two as one argument.
         #[arg(long, value_parser = node)]
         node: String,
         /// The pod's namespace
@@ -395,7 +395,7 @@ Examples:
   tartan lab namespace label shop team-")]
     Label {
         /// The namespace
-        // Not `name`, which is the lab's.
+        // The argument ID cannot be `name`, because the lab's `--name` flag already uses it.
         #[arg(id = "labelled", value_name = "NAMESPACE")]
         namespace: Name,
         /// The labels to set (KEY=VALUE) or to remove (KEY-)
@@ -436,7 +436,7 @@ impl Families {
         }
     }
 
-    /// The family that nodes with these addresses talk in.
+    /// Returns the IP family that nodes use to reach each other. Dual-stack nodes use IPv4.
     fn first(self) -> Family {
         match self {
             Families::Ipv4 | Families::Dual => Family::Ipv4,

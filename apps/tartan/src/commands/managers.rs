@@ -1,16 +1,18 @@
-//! Finds network managers that may configure Tartan's links.
+//! Detects network managers (NetworkManager, systemd-networkd, dhcpcd) that might reconfigure Tartan's interfaces.
 
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Describes a network manager: the files that show that it runs, and its settings.
+/// A network manager: the files whose presence shows that it is running, and its configuration.
 struct Manager {
     name: &'static str,
     running: &'static [&'static str],
-    /// Files, or folders of them, in the order in which it reads them. A file replaces those of its name in the folders before.
+    /// Configuration files and directories, in the order in which the manager reads them. A file overrides files with the same
+    /// name in earlier directories.
     settings: &'static [&'static str],
-    /// Whether a line of its settings excludes Tartan's links, or includes them again. None if it does neither.
+    /// Classifies a configuration line: `Some(true)` if it excludes Tartan's interfaces from management, `Some(false)` if it
+    /// includes them again, and `None` if it does neither.
     excludes: fn(&str) -> Option<bool>,
     remedy: &'static str,
 }
@@ -49,12 +51,13 @@ const MANAGERS: [Manager; 3] = [
     },
 ];
 
-/// How a line of NetworkManager's changes its list of devices (NetworkManager.conf(5)).
+/// Returns whether a NetworkManager configuration line adds Tartan's interfaces to `unmanaged-devices` or removes them, or
+/// `None` if the line has no effect on them (NetworkManager.conf(5)).
 fn unmanaged_devices(line: &str) -> Option<bool> {
     let (key, value) = line.split_once('=')?;
     let has_ours = value.contains("tartan") || value.split([',', ';']).any(|device| device.trim() == "*");
     match key.trim_end() {
-        // The lists of files that were read before do not count any more.
+        // A plain `=` replaces the lists from all files that were read earlier.
         "unmanaged-devices" => Some(has_ours),
         "unmanaged-devices+" => has_ours.then_some(true),
         "unmanaged-devices-" => has_ours.then_some(false),
@@ -62,7 +65,7 @@ fn unmanaged_devices(line: &str) -> Option<bool> {
     }
 }
 
-/// Returns a warning for each manager that runs and has no setting that excludes Tartan's links.
+/// Returns a warning for each running network manager whose configuration does not exclude Tartan's interfaces.
 pub(crate) fn warnings(root: &Path) -> Vec<String> {
     let is_eager = |manager: &&Manager| {
         let runs = manager.running.iter().any(|path| root.join(path).exists());
@@ -76,11 +79,11 @@ pub(crate) fn warnings(root: &Path) -> Vec<String> {
         .collect()
 }
 
-/// Whether a manager's settings exclude Tartan's links: the last line that says something about them counts.
+/// Returns true if a manager's configuration excludes Tartan's interfaces. The last line that affects them wins.
 fn is_kept_away(root: &Path, manager: &Manager) -> bool {
     let mut is_excluded = false;
     for file in files(root, manager.settings) {
-        // Unreadable files have no lines.
+        // Treat an unreadable file as empty.
         let text = fs::read_to_string(file).unwrap_or_default();
         for line in text.lines() {
             is_excluded = (manager.excludes)(line.trim_start()).unwrap_or(is_excluded);
@@ -89,7 +92,7 @@ fn is_kept_away(root: &Path, manager: &Manager) -> bool {
     is_excluded
 }
 
-/// The files at these paths, and in folders there, in the order in which they are read.
+/// Expands the paths in `settings` into a list of configuration files, in the order in which the manager reads them.
 fn files(root: &Path, settings: &[&str]) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for (position, path) in settings.iter().enumerate() {
@@ -145,7 +148,7 @@ mod tests {
         assert!(!is_named());
         write("etc/NetworkManager/conf.d/zz.conf", "[keyfile]\nunmanaged-devices=*,except:type:wifi\n");
         assert!(!is_named());
-        // It also replaces the package's file.
+        // A file in /etc also overrides the package's file of the same name in /usr/lib.
         fs::remove_file(root.path().join("etc/NetworkManager/NetworkManager.conf")).unwrap();
         fs::remove_file(root.path().join("etc/NetworkManager/conf.d/zz.conf")).unwrap();
         write("etc/NetworkManager/conf.d/tartan.conf", "");

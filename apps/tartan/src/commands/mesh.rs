@@ -1,5 +1,5 @@
-//! `tartan mesh`: connects nodes that share their state by gossip, makes the password by which nodes encrypt their traffic, and
-//! changes it without losing a packet.
+//! `tartan mesh` and `tartan encryption`: connect nodes that share their state by gossip, generate the password that encrypts
+//! traffic between nodes, and rotate that password without packet loss.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
@@ -20,11 +20,11 @@ use crate::client::agent::Agent;
 use crate::input::files::BadInput;
 use crate::input::usage::Usage;
 
-/// How long a node may take to move to another mesh, and how often that is looked at.
+/// How long [`connect`] keeps retrying while the node moves to another mesh.
 const MOVE: Duration = Duration::from_secs(30);
 const LOOK: Duration = Duration::from_millis(200);
 
-/// What can be done with a mesh and its password.
+/// Subcommands of `tartan mesh`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum MeshVerb {
     /// List the nodes of the mesh, their shares of the address ranges, and what to do about dead nodes
@@ -63,7 +63,7 @@ Examples:
     Rotate,
 }
 
-/// What can be done with the password of the encryption between nodes.
+/// Subcommands of `tartan encryption`, which manage the password that encrypts traffic between nodes.
 #[derive(Debug, Subcommand)]
 pub(crate) enum EncryptionVerb {
     /// Create a strong password, and print it or write it to a file
@@ -87,7 +87,7 @@ No packet is lost. If a peer is not ready, nothing is changed, and the exit code
     Rotate,
 }
 
-/// Where a new password goes.
+/// Arguments of `tartan encryption password`.
 #[derive(Debug, Args)]
 pub(crate) struct PasswordArgs {
     /// The file to write, which must not exist yet
@@ -97,16 +97,17 @@ pub(crate) struct PasswordArgs {
     pub(crate) next: bool,
 }
 
-/// Has a node know others of its mesh, and waits until one of them is in the same.
+/// Gives the agent the addresses of other mesh nodes, and waits until it is in the same mesh as one of them.
 ///
 /// # Errors
-/// When none answers, or they are in another mesh, unless `leave_mine` gives up the node's own.
+/// Fails if no contact answers. Also fails if the contacts belong to a different mesh, unless `leave_mine` allows this node to
+/// leave its current mesh.
 pub(crate) fn connect(agent: &Agent, contacts: &[String], leave_mine: bool) -> Result<()> {
     let until = Instant::now() + MOVE;
     loop {
         let request = Request::MeshConnect { contacts: contacts.to_vec(), leave_mine };
         let Err(error) = agent.ask::<()>(&request) else { return Ok(()) };
-        // An agent whose node moves to another mesh starts again.
+        // The agent restarts when its node moves to another mesh, so retry on connection errors and temporary failures.
         let passes = error.downcast_ref::<Failure>().map_or(error.is::<RpcError>(), |failure| {
             matches!(failure.code, FailureCode::TryAgain | FailureCode::Stopping)
         });
@@ -117,7 +118,7 @@ pub(crate) fn connect(agent: &Agent, contacts: &[String], leave_mine: bool) -> R
     }
 }
 
-/// A password, or the file that has it.
+/// A newly generated password, or the path of the file that it was written to.
 #[derive(Serialize)]
 #[serde(untagged)]
 pub(crate) enum NewPassword {
@@ -126,7 +127,7 @@ pub(crate) enum NewPassword {
 }
 
 impl NewPassword {
-    /// For people.
+    /// Formats the result as human-readable text.
     pub(crate) fn text(&self) -> String {
         match self {
             NewPassword::Printed { password } => format!("{password}\n"),
@@ -137,10 +138,12 @@ impl NewPassword {
     }
 }
 
-/// Makes a password.
+/// Generates a random password, and writes it to `file` if one is given. With `next`, adds it to the existing file as the next
+/// password.
 ///
 /// # Errors
-/// When there is one already, or the file cannot be written.
+/// Fails if the file already exists (without `next`), is missing or already has two passwords (with `next`), or cannot be
+/// written.
 pub(crate) fn password(file: Option<PathBuf>, next: bool) -> Result<NewPassword> {
     let mut random = [0; Password::RANDOM_BYTES];
     getrandom::fill(&mut random).context("cannot get random bytes from the kernel")?;
@@ -167,13 +170,13 @@ pub(crate) fn password(file: Option<PathBuf>, next: bool) -> Result<NewPassword>
     Ok(NewPassword::Written { file })
 }
 
-/// What became of the password file.
+/// Result of `tartan encryption rotate`.
 #[derive(Debug, Serialize)]
 pub(crate) struct Rotated {
     file: PathBuf,
-    /// What was done to it; None if peers are not ready.
+    /// The change made to the password file, or `None` if some peers are not ready.
     action: Option<RotateAction>,
-    /// The peers that are not ready.
+    /// The peers that are not ready for the next rotation step.
     not_ready: Vec<NotReady>,
 }
 
@@ -187,7 +190,7 @@ enum RotateAction {
 }
 
 impl RotateAction {
-    /// Why a peer is not ready for it: a code and a reason.
+    /// Returns a code and a message if `peer` is not ready for this rotation step.
     fn obstacle(self, peer: &PasswordTestRow) -> Option<(&'static str, &'static str)> {
         match (self, peer.accepts.as_slice()) {
             (RotateAction::Switched, [_, Some(_)]) | (RotateAction::Finished, [Some(1), ..]) => None,
@@ -211,12 +214,12 @@ struct NotReady {
 }
 
 impl Rotated {
-    /// Whether it was changed.
+    /// Returns true if the password file was changed.
     pub(crate) fn is_done(&self) -> bool {
         self.action.is_some()
     }
 
-    /// For people.
+    /// Formats the result as human-readable text.
     pub(crate) fn text(&self) -> String {
         let file = self.file.display();
         match self.action {
@@ -233,10 +236,10 @@ impl Rotated {
     }
 }
 
-/// Takes the next step of a change of the password, if every peer is ready for it.
+/// Performs the next step of a password rotation, if every peer is ready for it.
 ///
 /// # Errors
-/// When the agent has no password file, or there is no next password in it, or it cannot be written.
+/// Fails if the agent has no password file, if the file has no next password, or if the file cannot be written.
 pub(crate) fn rotate(agent: &Agent) -> Result<Rotated> {
     let PasswordTest { file, peers } = agent.ask(&Request::TestPasswords)?;
     let passwords = read(&file)?;
@@ -259,7 +262,8 @@ pub(crate) fn rotate(agent: &Agent) -> Result<Rotated> {
     let new = new.filter(|_| not_ready.is_empty());
     if let Some(new) = &new {
         write(&file, new)?;
-        // The agent first reads the file, so that the next node finds this one ready. Without being asked it takes up to a second.
+        // This request makes the agent reread the file immediately, so that the next node to rotate finds this node ready.
+        // Otherwise the agent would take up to a second to notice the change.
         let _ = agent.ask::<PasswordTest>(&Request::TestPasswords);
     }
     Ok(Rotated { file, action: new.map(|_| action), not_ready })
@@ -278,9 +282,9 @@ fn is_missing(error: &anyhow::Error) -> bool {
     error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == ErrorKind::NotFound)
 }
 
-/// Replaces the file as a whole, so that the agent never reads half of it. Only its owner may read it.
+/// Replaces the password file atomically, so that the agent never reads a partial file. Only the owner can read the file.
 fn write(path: &Path, passwords: &PasswordFile) -> Result<()> {
-    // A link stays one.
+    // If the path is a symlink, replace its target and keep the link.
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     tartan_files::replace(&path, passwords.text().as_bytes(), 0o600)
         .with_context(|| format!("cannot write {}", path.display()))

@@ -15,7 +15,7 @@ use tartan_objects::object::{Object, ObjectKind};
 use crate::client::agent::Agent;
 use crate::input::usage::Usage;
 
-/// The labels that a node's object has.
+/// Result of `tartan node label`: the labels in the Node object after the change.
 #[derive(Debug, Serialize)]
 pub(crate) struct Labelled {
     name: NodeName,
@@ -23,21 +23,21 @@ pub(crate) struct Labelled {
 }
 
 impl Labelled {
-    /// For people.
+    /// Formats the result as human-readable text.
     pub(crate) fn text(&self) -> String {
         let mut text = format!("node {} has", self.name);
         for (key, value) in &self.labels {
-            // A string takes everything.
+            // Writing to a `String` cannot fail.
             let _ = write!(text, " {}={}", key.as_str(), value.as_str());
         }
         text + if self.labels.is_empty() { " no labels in the store\n" } else { "\n" }
     }
 }
 
-/// Changes labels in a node's object, and makes that object if there is none.
+/// Changes the labels in a node's Node object. Creates the object if it does not exist.
 ///
 /// # Errors
-/// When there is no such node, or a label comes from elsewhere.
+/// Fails if the node does not exist, or if a label to remove comes from the node's `tartand.toml` instead of the store.
 pub(crate) fn label(agent: &Agent, name: NodeName, changes: &[LabelChange]) -> Result<Labelled> {
     let nodes: Vec<NodeRow> = agent.ask(&Request::Nodes)?;
     let Some(row) = nodes.into_iter().find(|row| row.name == name) else {
@@ -56,13 +56,13 @@ pub(crate) fn label(agent: &Agent, name: NodeName, changes: &[LabelChange]) -> R
         change.apply(&mut node.metadata.labels);
     }
     let labels = node.metadata.labels.clone();
-    // Nobody wrote it in a file, as it is now.
+    // Clear the source location, because the modified object no longer matches any file.
     let objects = vec![Object::Node(node).from_source(None)];
     agent.ask::<Vec<Applied>>(&Request::Apply { objects })?;
     Ok(Labelled { name, labels })
 }
 
-/// The object of a node, or a new one.
+/// Returns the node's stored Node object, or a new empty one if there is none.
 fn object(agent: &Agent, name: &NodeName) -> Result<CalicoNode> {
     let objects: Vec<Object> = agent.ask(&Request::Get { kind: ObjectKind::Node, name: None })?;
     let found = objects.into_iter().find_map(|object| match object {

@@ -47,7 +47,7 @@ pub(crate) fn of_objects(
     let plan = policy::plan_of(agent, objects.clone())?;
     let lists_steps = args.verbose || objects.is_empty();
     let breakage = find_breakage(shared, objects, args)?;
-    // Scripts keep the rows that they have always got.
+    // Shorten the output only on a terminal or with `--check-observed`, so that existing scripts still get all rows.
     let is_brief = breakage.is_some() && !args.all && (args.check_observed || Terminal::get().is_some());
     let row = PlanRow { plan: &plan, observed: breakage.as_ref().map(|it| it.rows.as_slice()) };
     shared.show(&row, || {
@@ -72,7 +72,8 @@ pub(crate) fn of_objects(
     Ok(exit_code(is_safe && (breakage.rows.is_empty() || !args.check_observed)))
 }
 
-/// Returns `None` without objects, or if the flow log cannot be read and no flag asks for it.
+/// Finds the observed traffic that the objects would deny. Returns `None` if there are no objects, or if the flow log cannot be
+/// read and no flag requires it.
 fn find_breakage(shared: &Shared, objects: Vec<Object>, args: &PlanArgs) -> Result<Option<Breakage>> {
     if objects.is_empty() {
         return Ok(None);

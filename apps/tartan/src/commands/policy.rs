@@ -1,4 +1,5 @@
-//! Commands that analyze all policies, of an agent or in files: `plan`, and `policy lint`, `test` and `graph`.
+//! Commands that analyze a whole set of policies, read from an agent or from files: `plan`, `policy lint`, `policy test` and
+//! `policy graph`.
 
 mod documents;
 mod expected;
@@ -47,21 +48,21 @@ pub(crate) fn compare(from: &Path, to: &Path) -> Result<Plan> {
     Ok(Plan { verdicts, left_out: found.left_out, ..Plan::default() })
 }
 
-/// Returns what these objects would change.
+/// Asks the agent what applying these objects would change.
 ///
 /// # Errors
-/// Fails if an object is refused, or the agent does not answer.
+/// Fails if the agent rejects an object or does not answer.
 pub(crate) fn plan_of(agent: &Agent, objects: Vec<Object>) -> Result<Plan> {
     warn_of_unmatched(agent, &objects);
     agent.ask_about(objects, |objects| Request::Plan { objects })
 }
 
-/// Warns of selectors in these objects that match nothing in the cluster: a typing mistake in one leaves a pod open.
+/// Warns about selectors in these objects that match nothing in the cluster. A typo in a selector can leave a pod unprotected.
 pub(crate) fn warn_of_unmatched(agent: &Agent, objects: &[Object]) {
     if !objects.iter().any(|object| matches!(object, Object::NetworkPolicy(_) | Object::Policy(_))) {
         return;
     }
-    // Agents of earlier releases do not know the request. Every other failure shows in the request that follows.
+    // Ignore errors. Older agents do not support this request, and any other failure is reported by the caller's next request.
     let rows: Result<Vec<LintRow>> = agent.ask(&Request::Unmatched { objects: objects.to_vec() });
     rows.iter().flatten().for_each(warn);
 }
@@ -79,7 +80,8 @@ fn warn_if_incomplete(left_out: u64) {
     }
 }
 
-/// Returns rules that do not do what they seem to, and settings of a service mesh in files that leave a gap.
+/// Returns lint findings: rules that probably do not work as intended and, when files are checked, service mesh settings that
+/// let requests bypass authorization.
 ///
 /// # Errors
 /// Fails if a file is not valid, or if the agent does not answer.
@@ -117,7 +119,7 @@ pub(crate) fn lint(agent: impl FnOnce() -> Result<Agent>, objects: &Offline) -> 
     Ok(rows)
 }
 
-/// Returns the connections that policies allow. With a focus, returns only those of its pods.
+/// Returns the connections that policies allow. With `focus`, returns only connections from or to that pod or namespace.
 ///
 /// # Errors
 /// Fails if a file is not valid, if the agent does not answer, or if the focus has no allowed connection or does not exist.
@@ -128,7 +130,7 @@ pub(crate) fn edges(
 ) -> Result<Vec<GraphEdge>> {
     let edges = if objects.files.is_empty() {
         let agent = agent()?;
-        // Agents of earlier releases do not know the request.
+        // Ignore errors, because older agents do not support this request.
         warn_if_incomplete(agent.ask(&Request::GroupsLeftOut).unwrap_or(0));
         match focus {
             Some(focus) => agent.ask_if_known(&Request::GraphOf(focus.clone()), "cannot filter the graph")?,
@@ -151,10 +153,11 @@ pub(crate) fn edges(
     }
 }
 
-/// Returns what is not as files say, up to the first file with a difference.
+/// Runs the test cases in the `expected` files, and returns those whose verdict differs. Stops after the first file that has a
+/// difference.
 ///
 /// # Errors
-/// Fails if a file is not valid, if the agent does not answer, or if an end is not known.
+/// Fails if a file is invalid, if the agent does not answer, or if a test case names an unknown source or destination.
 pub(crate) fn test(
     agent: impl FnOnce() -> Result<Agent>,
     expected: &[PathBuf],
@@ -182,7 +185,7 @@ pub(crate) fn test(
     Ok(Vec::new())
 }
 
-/// Who says what becomes of a connection.
+/// Evaluates connections against policies, either through a running agent or offline from files.
 enum Judge {
     Agent(Agent),
     Site(Box<OfflineCluster>),

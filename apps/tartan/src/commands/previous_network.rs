@@ -21,14 +21,14 @@ use crate::input::usage::preset;
 use crate::output::{json, print};
 use files::Files;
 
-/// The directory below which the pod has the node's `/run` and `/var/lib`.
+/// The directory under which the pod mounts the node's `/run` and `/var/lib`.
 pub(crate) const HOST: &str = "/host";
 const PLUGINS: &str = "/opt/cni/bin";
 /// How long other nodes may take to learn this node's new tunnel address.
 const PING_TIMEOUT: Duration = Duration::from_secs(60);
 const PING_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A step on the node.
+/// A migration step that runs on the node.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Step {
     /// Report what flannel or Canal has on this node, and what prevents a migration
@@ -58,7 +58,7 @@ pub(crate) enum Step {
 pub(crate) struct StepReport {
     /// The previous network's objects that were found or removed.
     pub(crate) objects: Vec<String>,
-    /// True if the previous network still has pods or a CNI configuration.
+    /// True if the previous network still has pods or a CNI configuration on this node.
     pub(crate) is_in_use: bool,
     /// The reasons why the migration must stop.
     pub(crate) problems: Vec<String>,
@@ -89,7 +89,7 @@ pub(crate) fn run(step: &Step) -> Result<()> {
             let found = files()?;
             let (report, network) = inspect(&found, ranges)?;
             if report.problems.is_empty() {
-                // The configuration goes last. Until then, it keeps new pods from starting.
+                // Remove the CNI configuration last. While it exists, it prevents new pods from starting.
                 network.remove()?;
                 found.remove()?;
                 let left = inspect(&files()?, ranges)?.0.objects;
@@ -136,7 +136,7 @@ fn ping(targets: &[IpAddr]) -> Result<BTreeSet<IpAddr>> {
             // Connecting a UDP socket selects the source address, and sends nothing.
             let local = UdpSocket::bind((any, 0))
                 .and_then(|it| it.connect((*target, 9)).and_then(|()| it.local_addr()));
-            // A target without a route stays silent.
+            // Ignore send errors. A target without a route is reported as not answering.
             let _ = local.and_then(|local| sockets.send(local.ip(), *target, &request));
         }
         sleep(PING_INTERVAL);

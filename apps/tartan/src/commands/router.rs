@@ -1,4 +1,4 @@
-//! `tartan bgp config`: the configuration of a router outside, for its sessions with the cluster's nodes.
+//! `tartan bgp config`: generates the configuration that an external router needs to peer with the cluster's nodes.
 
 mod bird;
 mod frr;
@@ -20,74 +20,74 @@ use crate::args::RouterSoftware;
 use crate::client::agent::Agent;
 use crate::input::usage::Usage;
 
-/// The most prefixes that a node may announce: as many as other nodes accept from it.
+/// Maximum number of prefixes that the router accepts from a node. Nodes use the same limit for each other.
 const MAX_PREFIXES: u32 = 10_000;
-/// Stands where the password belongs.
+/// Placeholder for the BGP password in the generated configuration.
 const PASSWORD: &str = "PASSWORD";
-/// A comment on sessions that are not on the nodes' uplink subnet.
+/// Comment added to the generated configuration if the router is not on the nodes' uplink subnet.
 const MULTIHOP: &str =
     "These nodes are on another subnet. If they connect through a second interface, use its addresses.";
 
-/// The sessions of one router with the nodes.
+/// The BGP sessions between one router and the nodes.
 #[derive(Debug)]
 struct Router {
-    /// The number of its autonomous system.
+    /// The router's AS number.
     asn: u32,
-    /// The ranges that nodes announce routes to.
+    /// The address ranges within which nodes announce routes.
     ranges: Vec<Cidr>,
     groups: Vec<Group>,
 }
 
-/// The nodes that one of the router's addresses speaks with on the same terms.
+/// A peer group: the nodes that peer with one router address and share the same session settings.
 #[derive(Debug)]
 struct Group {
     terms: Terms,
     nodes: Vec<(NodeName, IpAddr)>,
 }
 
-/// How nodes speak with a router.
+/// Settings of a BGP session between a node and a router.
 #[derive(Debug, PartialEq, Eq)]
 struct Terms {
     /// The router's address.
     router: IpAddr,
-    /// The number of the autonomous system that the nodes take it to be in.
+    /// The AS number that the nodes expect the router to have.
     router_as: u32,
-    /// The number of the nodes' autonomous system.
+    /// The nodes' AS number.
     node_as: u32,
     password: Option<SecretKeyRef>,
-    /// The most links that packets may cross (RFC 5082).
+    /// Maximum number of hops for TTL security (RFC 5082), if enabled.
     ttl_security: Option<u8>,
-    /// The router is not on the subnet of the nodes' uplink.
+    /// True if the router is not on the subnet of the nodes' uplink.
     is_multihop: bool,
     bfd: bool,
-    /// What the router's autonomous system is to that of the nodes, if that is known and another one.
+    /// The router's BGP role (RFC 9234). Set only if the nodes have a role configured and are in a different AS.
     role: Option<BgpRole>,
-    /// The nodes have no IPv4 address: their IPv4 routes have IPv6 next hops (RFC 8950).
+    /// True if the nodes have no IPv4 address, so that their IPv4 routes have IPv6 next hops (RFC 8950).
     ipv4_by_ipv6: bool,
 }
 
-/// What decides about the sessions of routers.
+/// The cluster state that determines the BGP sessions between nodes and routers.
 #[derive(Debug, Default)]
 struct Cluster {
     nodes: Vec<NodeRow>,
-    /// The networks whose routes are told by BGP, by name.
+    /// The networks that announce their routes by BGP, sorted by name.
     networks: Vec<Network>,
-    /// The ranges of IPPools, which take the place of the first network's own pools.
+    /// The ranges of IPPool objects, which replace the first network's own pools.
     ip_pools: Vec<Cidr>,
-    /// The BGPConfiguration of all nodes.
+    /// The global BGPConfiguration, which applies to all nodes.
     configuration: BgpConfigurationSpec,
     peers: Vec<BgpPeer>,
-    /// The AS numbers of nodes that have one of their own, by the node's name.
+    /// Per-node AS number overrides, by node name.
     as_numbers: BTreeMap<String, u32>,
-    /// The sessions of the node that is asked.
+    /// The current BGP sessions of the queried node.
     sessions: Vec<BgpPeerRow>,
 }
 
-/// Returns the text to append to a router's configuration. Without an address it is for the only router that nodes speak
-/// with.
+/// Returns the text to append to the configuration of the router with these `addresses`. If `addresses` is empty, uses the only
+/// router that the nodes peer with.
 ///
 /// # Errors
-/// When no router is meant, or several are.
+/// Fails if `addresses` matches no router, or if it is ambiguous which router to configure.
 pub(crate) fn config(agent: &Agent, software: RouterSoftware, addresses: &[IpAddr]) -> Result<String> {
     let router = Cluster::read(agent)?.router(addresses)?;
     Ok(match software {
@@ -180,7 +180,8 @@ impl Cluster {
         Ok(Router { asn: first.terms.router_as, ranges: self.ranges(), groups })
     }
 
-    /// Whether sessions with all these addresses are established, and show the same AS and BGP identifier.
+    /// Returns true if all these addresses belong to one router: their sessions are established, and report the same AS number
+    /// and BGP identifier.
     fn are_of_one_router<'a>(&self, addresses: impl Iterator<Item = &'a IpAddr>) -> bool {
         let identity = |address: &IpAddr| {
             let session = self.sessions.iter().find(|session| session.address == *address)?;
@@ -190,7 +191,7 @@ impl Cluster {
         identities.is_some_and(|identities| identities.len() == 1)
     }
 
-    /// Returns why there would be no session with any of these addresses.
+    /// Returns an error message that explains why no node would peer with any of these addresses.
     fn why_nobody_speaks_with(&self, addresses: &BTreeSet<IpAddr>) -> String {
         let is_spoken_with =
             |address: &IpAddr| self.nodes.iter().any(|node| self.terms(node, *address).is_some());
@@ -210,7 +211,7 @@ impl Cluster {
         )
     }
 
-    /// The routers outside, each with the numbers of the ASes that it is said to be in.
+    /// Returns the address of each external router, with the AS numbers that the peer settings give for it.
     fn routers(&self) -> BTreeMap<IpAddr, BTreeSet<u32>> {
         let of_networks = self.bgp().flat_map(|bgp| &bgp.peers);
         let of_networks = of_networks.map(|router| (router.address, router.as_number.get()));
@@ -228,7 +229,7 @@ impl Cluster {
         routers
     }
 
-    /// The ranges that nodes announce routes to: pods' and Services'.
+    /// Returns the pod and Service ranges within which nodes announce routes.
     fn ranges(&self) -> Vec<Cidr> {
         let networks = self.networks.iter().skip(usize::from(!self.ip_pools.is_empty()));
         let pools = networks.flat_map(Network::ranges);
@@ -251,8 +252,9 @@ impl Cluster {
         groups
     }
 
-    /// How a node speaks with a router; None if it does not. BGPPeers win over networks, and those about all nodes over
-    /// others, as the agents have it.
+    /// Returns the settings of a node's session with a router, or `None` if the node does not peer with it. Uses the same
+    /// precedence as the agents: a BGPPeer overrides a network's peer list, and a BGPPeer for all nodes overrides one that
+    /// selects some nodes.
     fn terms(&self, node: &NodeRow, router: IpAddr) -> Option<Terms> {
         let is_meant = |peer: &&BgpPeerSpec| {
             is_with(peer, router)
@@ -282,7 +284,7 @@ impl Cluster {
             password: password.as_ref().map(|source| source.secret_key_ref.clone()),
             ttl_security,
             is_multihop,
-            // BGPPeers have no keys for these.
+            // BGPPeer objects have no settings for BFD and roles, so these come only from the network's peer list.
             bfd: of_networks.is_some_and(|peer| peer.bfd) && !is_multihop,
             role: local_role.map(BgpRole::counterpart),
             ipv4_by_ipv6: !has_ipv4,
@@ -294,12 +296,12 @@ impl Cluster {
     }
 }
 
-/// Whether a BGPPeer is about sessions with this address.
+/// Returns true if a BGPPeer's `peerIP` is this address.
 fn is_with(peer: &BgpPeerSpec, address: IpAddr) -> bool {
     peer.peer_ip == Some(PeerAddress(address))
 }
 
-/// Says what nodes expect of a router that would be in several ASes: one node for each.
+/// Returns the error message for a router that nodes expect in several ASes. The message names one node for each AS.
 fn several_ases(groups: &[Group]) -> String {
     let expectation = |Group { terms, nodes }: &Group| {
         let (node, _) = nodes.first()?;
@@ -313,7 +315,7 @@ fn several_ases(groups: &[Group]) -> String {
     )
 }
 
-/// The address that a node connects from; None if it has none of the router's family.
+/// Returns the address from which a node connects to a router, or `None` if the node has no address in the router's IP family.
 fn address_towards(node: &NodeRow, router: IpAddr) -> Option<IpAddr> {
     let own = node.addresses.iter().find(|own| own.network().contains(router));
     let own = own.or_else(|| node.addresses.iter().find(|own| own.address().is_ipv4() == router.is_ipv4()));
@@ -321,7 +323,7 @@ fn address_towards(node: &NodeRow, router: IpAddr) -> Option<IpAddr> {
 }
 
 impl Router {
-    /// The families of the routes, each with the ranges that nodes announce.
+    /// Returns each IP family that has routes, with the ranges that nodes announce in it.
     fn families(&self) -> impl Iterator<Item = (Family, Vec<Cidr>)> {
         Family::ALL.into_iter().filter_map(|family| {
             let ranges = self.ranges.iter().filter(|range| range.family() == family);
@@ -332,7 +334,7 @@ impl Router {
 }
 
 impl Terms {
-    /// The file on the nodes that has the password.
+    /// Returns the path of the BGP password file on the nodes.
     fn password_file(&self) -> Option<PathBuf> {
         self.password.as_ref().map(|key| key.path(Path::new(FOLDER)))
     }

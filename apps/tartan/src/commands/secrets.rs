@@ -1,4 +1,4 @@
-//! What must not leave this machine, and texts without it.
+//! Finds the secrets on this machine, and removes them from text that may be shared.
 
 use std::fs;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use tartan_objects::secret;
 
-/// Keys of the agent's configuration whose values are shown. Of every other only its name is.
+/// Keys in the agent's configuration whose values are safe to show. For all other keys, only the name is shown.
 const SHOWN: [&str; 21] = [
     "node_name",
     "store",
@@ -30,22 +30,23 @@ const SHOWN: [&str; 21] = [
     "podman_socket",
     "names",
 ];
-/// Files with secrets: keys that name one.
+/// Configuration keys whose value is the path of a file that contains a secret.
 const SECRET_FILES: [&str; 2] = ["password_file", "etcd_password_file"];
-/// Parts of the names of environment variables that hold secrets.
+/// Substrings that mark an environment variable or a configuration key as secret.
 const SECRET_NAMES: [&str; 5] = ["PASSWORD", "SECRET", "TOKEN", "CREDENTIAL", "KEY"];
-/// What stands where a secret was.
+/// Text that replaces a removed secret.
 const REMOVED: &str = "(removed)";
-/// A secret shorter than this would be found in any text.
+/// Minimum length of a secret to remove. Shorter strings would match too much unrelated text.
 const SHORTEST: usize = 4;
-/// The same for the environment, much of which is not ours.
+/// Minimum length of a secret from an environment variable. It is higher, because most variables are unrelated to Tartan.
 const SHORTEST_OF_OTHERS: usize = 8;
 
-/// The secrets that this program knows of.
+/// The secrets found on this machine, longest first.
 pub(crate) struct Secrets(Vec<String>);
 
 impl Secrets {
-    /// Those of an agent's configuration, of this node's files for objects, and of our own environment.
+    /// Collects secrets from the agent's configuration file, from the secret files that objects refer to, and from this
+    /// process's environment.
     pub(crate) fn of(config: &Path) -> Secrets {
         let mut found = Vec::new();
         let text = fs::read_to_string(config).unwrap_or_default();
@@ -63,34 +64,34 @@ impl Secrets {
                 );
             }
         }
-        // The passwords that objects name.
+        // Add the password files that objects refer to.
         let folders = fs::read_dir(secret::FOLDER).into_iter().flatten().flatten();
         let files = folders.flat_map(|folder| fs::read_dir(folder.path())).flatten().flatten();
         found.extend(files.filter_map(|file| fs::read_to_string(file.path()).ok()));
         let variables = std::env::vars_os().filter(|(name, _)| is_secret(&name.to_string_lossy()));
         let values = variables.map(|(_, value)| value.to_string_lossy().into_owned());
         found.extend(values.filter(|value| value.len() >= SHORTEST_OF_OTHERS));
-        // A user and a password are also removed one by one.
+        // For a `user:password` pair, also remove the password where it appears alone.
         let passwords: Vec<String> =
             found.iter().filter_map(|one| Some(one.split_once(':')?.1.to_owned())).collect();
         found.extend(passwords);
-        // A file may have a password on each line; agents leave out a byte-order mark, too.
+        // A file may contain one password per line. Strip a byte-order mark, as the agent does.
         let lines = found.iter().flat_map(|one| one.lines());
         let bare = |one: &str| one.trim_start_matches('\u{feff}').trim().to_owned();
         let mut found: Vec<String> = lines.map(bare).collect();
         found.retain(|one| one.len() >= SHORTEST && !one.starts_with('/'));
-        // The longest first: one may be a part of another.
+        // Replace the longest secrets first, because one secret may contain another.
         found.sort_by_key(|one| std::cmp::Reverse(one.len()));
         found.dedup();
         Secrets(found)
     }
 
-    /// The text without any of them, and without a user and password in any URL.
+    /// Returns `text` with all known secrets removed, as well as the user and password of every URL.
     pub(crate) fn without(&self, text: &str) -> String {
         let mut text = without_user_infos(text);
         for secret in &self.0 {
             text = text.replace(secret, REMOVED);
-            // As it stands in JSON.
+            // Also remove the JSON-escaped form of the secret.
             let quoted = serde_json::Value::from(secret.as_str()).to_string();
             if let Some(inner) = quoted.get(1..quoted.len().saturating_sub(1)).filter(|inner| inner != secret)
             {
@@ -101,14 +102,15 @@ impl Secrets {
     }
 }
 
-/// The agent's configuration, as far as it holds no secret by construction.
+/// Returns the agent's configuration for display. Only the keys in [`SHOWN`] include their values.
 ///
 /// # Errors
-/// When it cannot be read, or is no configuration: then nobody knows what it holds.
+/// Fails if the file cannot be read or is not valid TOML. An invalid file is not shown, because it may contain secrets
+/// anywhere.
 pub(crate) fn configuration(path: &Path) -> Result<String> {
     let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     let table = text.parse::<toml::Table>();
-    // The error would quote the file.
+    // Drop the parse error, because it would quote the file's contents.
     let table = table
         .ok()
         .with_context(|| format!("{} is not valid TOML; its contents are omitted", path.display()))?;
@@ -139,15 +141,15 @@ fn without_user_infos(text: &str) -> String {
     out
 }
 
-/// Where users and passwords are in the URLs of a text: between `://` and the last `@` before the host ends (RFC 3986,
-/// section 3.2); of a list of hosts each may have its own, so a comma ends one, too.
+/// Returns the byte range of the user and password in each URL in `text`: from `://` to the URL's last `@` (RFC 3986, section
+/// 3.2). In a comma-separated list of hosts, the range extends to the credentials of the last host that has any.
 fn user_infos(text: &str) -> impl Iterator<Item = (usize, usize)> {
     let starts = text.match_indices("://").map(|(place, mark)| place + mark.len());
     starts.flat_map(|start| {
         let rest = text.get(start..).unwrap_or_default();
         let end = rest.find(|c: char| c.is_whitespace() || "\"'<>`|".contains(c)).unwrap_or(rest.len());
         let authority = rest.get(..end).unwrap_or_default();
-        // A password may hold a slash that nobody wrote as %2F: up to the last @ all is taken for it.
+        // A password may contain a slash that is not escaped as %2F, so treat everything up to the last `@` as credentials.
         authority.rfind('@').map(|at| (start, start + at)).filter(|(from, to)| from < to)
     })
 }

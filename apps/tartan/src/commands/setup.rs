@@ -1,4 +1,5 @@
-//! `tartan init` and `tartan join`: from a running agent to containers that reach each other.
+//! `tartan init` and `tartan join`: configure a running agent and the container runtimes, so that containers can reach each
+//! other.
 
 mod config;
 pub(crate) mod docker;
@@ -39,49 +40,49 @@ use docker::DaemonConfig;
 use firewall::{Ports, Senders};
 use interrupt::Interrupts;
 
-/// How long an agent may take to start again and to reach its store.
+/// How long to wait for an agent to restart and connect to its store.
 const RESTART: Duration = Duration::from_secs(15);
 const INTERRUPTED: &str = "interrupted";
 const LOOK: Duration = Duration::from_millis(20);
-/// The conditions that keep an agent from its store: causes before what follows from them.
+/// Codes of the conditions that explain why an agent cannot use its store. Root causes come before their consequences.
 const CAUSES: [&str; 5] = ["StoreUnavailable", "NoPassword", "NameInUse", "JoinWaits", "NotSynced"];
-/// The store that is the machines themselves, and how a join names some of them.
+/// Name of the gossip store, in which the machines share the cluster's state directly with each other.
 const GOSSIP: &str = "gossip";
 const MACHINES: &str = "gossip://";
-/// The last of the next steps, also after a join.
+/// The last of the suggested next commands. It is also suggested after a join.
 const JOIN: &str = "tartan join";
 const FAST_PATH: &str = "the fast path is enabled. Cached packets bypass other programs' counters and rate limits. To stop \
                          caching, set `fastPath: off` in the ClusterNetwork";
 
-/// What a setup did, and what is left to do.
+/// Result of `tartan init` or `tartan join`: what was done, and what the user should do next.
 #[derive(Debug, Default, Serialize)]
 struct Done {
-    /// The ClusterNetworks that there are now.
+    /// Names of the ClusterNetworks that exist after the setup.
     networks: Vec<String>,
-    /// Whether this setup has made them.
+    /// True if this command created the networks.
     #[serde(skip)]
     are_networks_new: bool,
     /// The files that were written.
     written: Vec<PathBuf>,
-    /// What may hurt later, and what to do about it.
+    /// Problems that may cause trouble later, each with a remedy.
     warnings: Vec<String>,
     /// Effects on this machine that the user should know.
     notes: Vec<String>,
-    /// The commands that may come next.
+    /// Commands that the user may want to run next.
     next: Vec<String>,
 }
 
-/// Sets up this machine.
+/// Runs `tartan init`: selects the store, creates the network if there is none, and configures the container runtimes.
 ///
 /// # Errors
-/// When the agent does not answer, or a file cannot be written.
+/// Fails if the agent does not answer, or if a file cannot be written.
 pub(crate) fn init(shared: &Shared, args: &Init) -> Result<()> {
     let agent = Agent::Socket(shared.socket()?);
     let config = AgentConfig::find(shared, &args.places)?;
     let mut done = Done::default();
     let status: Status = agent.ask(&Request::Status)?;
     let pools = pools(&args.pools, args.preset.unwrap_or(Preset::Flannel))?;
-    // Before anything is changed. The usual range is looked at where it is chosen.
+    // Check the given ranges before changing anything. `existing_networks` checks the default range.
     if let Some(pools) = pools.as_deref().filter(|_| shared.lab.is_none()) {
         ranges::check(pools)?;
         ranges::confirm_routes(pools, Prompt::new(args.yes))?;
@@ -94,7 +95,7 @@ pub(crate) fn init(shared: &Shared, args: &Init) -> Result<()> {
         Prompt::new(args.yes).confirm(|| warning.clone())?;
         done.warnings.extend(warning);
     }
-    // A lab's nodes have theirs.
+    // The nodes of a lab already have a password.
     if is_weave && shared.lab.is_none() {
         done.written.extend(config.make_password()?);
     }
@@ -108,7 +109,7 @@ pub(crate) fn init(shared: &Shared, args: &Init) -> Result<()> {
     }
     done.are_networks_new = known.is_empty();
     done.networks = if known.is_empty() { make_network(&agent, args, pools)? } else { known };
-    // A machine without an uplink runs its pods all the same.
+    // An agent that does not settle causes only a warning: a machine without an uplink can still run pods.
     match agent.wait_for_all() {
         Err(error) if is_unsettled(&error) => done.warnings.push(format!("{error:#}")),
         answer => answer?,
@@ -120,10 +121,11 @@ fn is_unsettled(error: &anyhow::Error) -> bool {
     error.downcast_ref::<Failure>().is_some_and(|failure| failure.code == FailureCode::NotSettled)
 }
 
-/// Prints the command for the next machine, or joins this one.
+/// Runs `tartan join`. With a store argument, joins this machine to that cluster. Without one, prints the command to run on the
+/// next machine.
 ///
 /// # Errors
-/// When the store serves one machine only, the agent does not answer, or a file cannot be written.
+/// Fails if the store supports only one machine, if the agent does not answer, or if a file cannot be written.
 pub(crate) fn join(shared: &Shared, args: Join) -> Result<()> {
     let config = AgentConfig::find(shared, &args.places)?;
     let Some(store) = args.store else {
@@ -173,7 +175,7 @@ fn finish_join(shared: &Shared, agent: &Agent, places: &SetupPlaces, mut done: D
     finish(shared, agent, places, done)
 }
 
-/// Joins the mesh of these machines, and waits until this one knows what it has to know.
+/// Joins the mesh that `machines` belong to, and waits until the agent has synchronized its state with the mesh.
 fn join_mesh(
     agent: &Agent,
     config: &AgentConfig,
@@ -185,7 +187,7 @@ fn join_mesh(
     use_store(agent, &status, config, &[("store", GOSSIP), ("peers", machines)], done, || Ok(()))?;
     let contacts: Vec<String> = machines.split(',').map(|machine| machine.trim().to_owned()).collect();
     let joined = waiting_for(&format!("the mesh of {machines}"), || {
-        // An agent that had founded a mesh of its own is connected to that.
+        // Connect explicitly, because an agent that had started its own mesh would otherwise stay in that mesh.
         mesh::connect(agent, &contacts, leave_mine)?;
         let until = Instant::now() + RESTART;
         let is_behind =
@@ -195,7 +197,8 @@ fn join_mesh(
         }
         Ok(())
     });
-    // A member stays in its mesh, and must not keep a mistyped address in place of its peers.
+    // After a failed join, a mesh member stays in its current mesh. Restore its peers, so that it does not keep a mistyped
+    // address.
     if joined.is_err() && status.store.kind == GOSSIP && done.written.iter().any(|path| path == config.path())
     {
         config.restore()?;
@@ -204,8 +207,8 @@ fn join_mesh(
     joined
 }
 
-/// Writes keys into the agent's configuration, and has it start again if they are new. The agent returns to its previous store if
-/// the new one does not answer, or if `accept` refuses what is in it.
+/// Writes `keys` to the agent's configuration, and restarts the agent if the file changed. Reverts to the previous store if the
+/// new store does not answer, or if `accept` rejects its contents.
 fn use_store<T>(
     agent: &Agent,
     before: &Status,
@@ -217,7 +220,7 @@ fn use_store<T>(
     let interrupts = Interrupts::hold()?;
     let Some(old) = config.set(keys)? else { return accept() };
     if let Err(error) = agent.ask::<()>(&Request::Restart) {
-        // The agent goes on with what it has: so does its configuration.
+        // The agent did not restart and keeps its old settings, so restore the configuration file to match.
         old.put_back()?;
         return Err(error);
     }
@@ -237,7 +240,7 @@ fn use_store<T>(
         done.written.push(path.to_owned());
         return outcome;
     }
-    // A mistyped address must not take a node out of the cluster that it is in.
+    // Revert the change, so that a mistyped address does not remove the node from its current cluster.
     old.put_back()?;
     let unchanged = || format!("{} is unchanged, but the agent must be restarted", path.display());
     waiting_for("the agent to return to its previous store", || restart(agent, !is_interrupted))
@@ -260,7 +263,7 @@ fn restart(agent: &Agent, should_wait: bool) -> Result<()> {
     })
 }
 
-/// Repeats a request until it succeeds, for as long as a restart may take.
+/// Retries a request until it succeeds or [`RESTART`] has passed.
 fn retry<T>(mut request: impl FnMut() -> Result<T>) -> Result<T> {
     let until = Instant::now() + RESTART;
     loop {
@@ -271,7 +274,7 @@ fn retry<T>(mut request: impl FnMut() -> Result<T>) -> Result<T> {
     }
 }
 
-/// Waits until the agent has started again and its store answers; else says why not.
+/// Waits until the agent has restarted and is connected to its store. On timeout or interrupt, returns the reason as the error.
 fn wait_for_store(agent: &Agent, before: &Status, interrupts: &Interrupts) -> Result<(), String> {
     let (until, mut was_away) = (Instant::now() + RESTART, false);
     loop {
@@ -294,14 +297,14 @@ fn wait_for_store(agent: &Agent, before: &Status, interrupts: &Interrupts) -> Re
     }
 }
 
-/// Why an agent does not reach its store.
+/// Returns the message of the condition that best explains why the agent cannot reach its store.
 fn cause(conditions: &[ConditionRow]) -> String {
     let of = |code: &str| conditions.iter().find(|condition| condition.code == code);
     let cause = CAUSES.into_iter().find_map(of).or(conditions.first());
     cause.map_or_else(|| "the store does not answer".into(), |condition| condition.message.clone())
 }
 
-/// The ports by which the nodes of the first network reach each other.
+/// Returns the ports that the nodes of the first network need to reach each other.
 fn ports_to_open(agent: &Agent, is_mesh: bool) -> Result<Ports> {
     let network = cluster_networks(agent)?.iter().find_map(|network| network.resolve().ok());
     Ok(Ports::of_nodes(network.as_ref(), is_mesh))
@@ -320,8 +323,9 @@ fn names(agent: &Agent) -> Result<Vec<String>> {
     Ok(cluster_networks(agent)?.iter().map(|network| network.metadata.name.to_string()).collect())
 }
 
-/// The names of the networks that exist. Refuses flags for a new network if there is one, and the usual range if this machine uses
-/// it. `is_here` tells that the agent's network is that of this process.
+/// Returns the names of the existing networks. Fails if networks exist but none matches the flags, or if none exists and the
+/// default range conflicts with this machine's addresses. `is_here` is true if the agent runs in this process's network
+/// namespace.
 fn existing_networks(agent: &Agent, args: &Init, store: Option<&str>, is_here: bool) -> Result<Vec<String>> {
     let known = names(agent)?;
     if known.is_empty() {
@@ -334,7 +338,7 @@ fn existing_networks(agent: &Agent, args: &Init, store: Option<&str>, is_here: b
     } else if !cluster_networks(agent)?.iter().any(|network| matches_flags(network, args)) {
         let change =
             "change it: tartan get clusternetwork -o yaml >network.yaml, then tartan apply -f network.yaml";
-        // The agent has not moved there, unless it used that store before.
+        // The agent returns to its previous store after this error, so suggest switching to the new store first.
         let first = store.map(|store| format!("use it as it is (tartan init --store {store}), then "));
         let (known, first) = (known.join(", "), first.unwrap_or_default());
         return Err(Usage(format!("a network already exists ({known}); {first}{change}")).into());
@@ -350,7 +354,7 @@ fn matches_flags(network: &ClusterNetwork, args: &Init) -> bool {
         && (args.pools.is_empty() || has_pools())
 }
 
-/// Makes the network `default`.
+/// Creates the ClusterNetwork `default`, and returns the names of the applied objects.
 fn make_network(agent: &Agent, args: &Init, pools: Option<Vec<Pool>>) -> Result<Vec<String>> {
     let object = Object::ClusterNetwork(ClusterNetwork {
         api_version: ApiVersion::V1alpha1,
@@ -367,7 +371,7 @@ fn make_network(agent: &Agent, args: &Init, pools: Option<Vec<Pool>>) -> Result<
     Ok(applied.into_iter().map(|applied| applied.name).collect())
 }
 
-/// The range of a network for which none is chosen.
+/// Returns the preset's default pod range, which is used without `--pool`.
 fn usual_range(preset: Preset) -> &'static str {
     match preset {
         Preset::Flannel | Preset::Canal | Preset::Calico => "10.244.0.0/16",
@@ -379,7 +383,7 @@ fn pools(ranges: &[Cidr], preset: Preset) -> Result<Option<Vec<Pool>>> {
     let pools: Vec<Pool> = ranges
         .iter()
         .map(|range| {
-            // A range may be smaller than the preset's blocks.
+            // Use the preset's block size only if such a block fits into the range.
             let size = preset.block_size(range.family()).filter(|size| *size >= range.length());
             Pool::new(*range, size).map_err(|error| Usage(format!("--pool {range}: {error}")))
         })
@@ -387,7 +391,7 @@ fn pools(ranges: &[Cidr], preset: Preset) -> Result<Option<Vec<Pool>>> {
     Ok((!pools.is_empty()).then_some(pools))
 }
 
-/// Tells the container runtimes of the network, and people what comes next.
+/// Configures the container runtimes for the network, and prints the result with warnings and next steps.
 fn finish(shared: &Shared, agent: &Agent, places: &SetupPlaces, mut done: Done) -> Result<()> {
     let runtime = runtime::Runtime::find(shared, places)?;
     let (network, socket) = (done.networks.first().cloned(), shared.socket()?);
@@ -403,7 +407,7 @@ fn finish(shared: &Shared, agent: &Agent, places: &SetupPlaces, mut done: Done) 
     if shared.lab.is_none() {
         let machine = Path::new("/");
         done.warnings.extend(managers::warnings(machine));
-        // A single machine gets no packets of others.
+        // With SQLite there is only one machine, so no firewall ports need to be open for other nodes.
         if status.store.kind != "sqlite" {
             let ports = ports_to_open(agent, status.store.kind == GOSSIP)?;
             done.warnings.extend(firewall::warnings(machine, &ports));
@@ -425,7 +429,7 @@ fn finish(shared: &Shared, agent: &Agent, places: &SetupPlaces, mut done: Done) 
     }
 }
 
-/// What was done, its warnings and the commands that may come next.
+/// Formats the result as text: written files, networks, notes, warnings and suggested next commands.
 fn text(done: &Done) -> String {
     let written = done.written.iter().map(|path| format!("wrote {}\n", path.display()));
     let state = if done.are_networks_new { "was created" } else { "exists" };
@@ -438,8 +442,8 @@ fn text(done: &Done) -> String {
     written.chain(networks).chain(notes).chain(warnings).chain(["next:\n".into()]).chain(next).collect()
 }
 
-/// Tells podman and Docker of the network and of the node's name servers, if this machine has them. Docker's network is the agent's
-/// to make.
+/// Configures podman and Docker, if they are installed, for the network and the node's DNS servers. The agent creates Docker's
+/// network itself.
 fn tell_engines(
     root: &Path,
     network: &str,
@@ -456,7 +460,7 @@ fn tell_engines(
         done.warnings.extend(podman::warning(root));
         done.next.push("podman run --network tartan --rm busybox ip address".into());
     }
-    // Docker has no networks of IPv6 alone.
+    // Docker needs an IPv4 DNS server, because it does not support IPv6-only networks.
     let of_docker = name_servers.iter().find(|server| docker && server.is_ipv4());
     if of_docker.is_none() && (!podman || name_servers.is_empty()) {
         return Ok(());
@@ -473,7 +477,8 @@ fn tell_engines(
     Ok(())
 }
 
-/// Has Docker's containers ask the node's name server. Where a firewall may keep them from it, they would lose all names.
+/// Configures Docker to give containers the node's DNS server. If a firewall may block that server (`is_closed`), only warns,
+/// because containers would then be unable to resolve any name.
 fn name_server_of_docker(
     root: &Path,
     socket: &Path,

@@ -21,7 +21,7 @@ use site::Site;
 
 /// How long a node may take to answer before the page shows it as missing.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A request takes the longest in a large cluster, in which kubectl runs once for each node.
+/// Time limit for one HTTP request. It is long because, in a large cluster, a request runs kubectl once for each node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Serves the page until the process is interrupted.
@@ -58,7 +58,7 @@ fn secret() -> Result<String> {
     Ok(format!("{:032x}", u128::from_ne_bytes(random)))
 }
 
-/// Returns false if no browser could be opened.
+/// Opens `url` with `xdg-open`. Returns false if that fails.
 fn open_browser(url: &str) -> bool {
     let mut command = Command::new("xdg-open");
     command.arg(url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());

@@ -1,7 +1,8 @@
-//! `tartan uninstall`: takes everything of ours off this node, whatever is left of it.
+//! `tartan uninstall`: removes everything that Tartan has left on this node.
 //!
-//! It looks first and says what it will do; then it does that, and says what it did and what it could not. It works when
-//! the agent is dead, the store is gone or half is missing, and finds nothing to do the second time.
+//! The command first inspects the node and prints its plan. It then executes the plan, and reports what it removed and what
+//! failed. It also works if the agent is not running, the store is gone, or the installation is incomplete. A second run finds
+//! nothing to do.
 
 mod agent;
 mod docker;
@@ -30,13 +31,14 @@ use forwarding::Forwarding;
 use interrupt::explain_interrupts;
 use places::Places;
 
-/// How often the kernel is looked at and cleared: what somebody adds meanwhile is found by the second look.
+/// Maximum number of passes that find and remove Tartan's kernel objects. A later pass finds objects that another process added
+/// during an earlier one.
 const ROUNDS: usize = 3;
 
-/// Does it, or only says what it would do.
+/// Uninstalls Tartan from this node. With `--dry-run`, only prints the plan.
 ///
 /// # Errors
-/// With what is wrong, where, and what to do.
+/// Fails if the node cannot be inspected, if the user does not confirm, or if the agent cannot be stopped.
 pub(crate) fn run(shared: &Shared, args: &Uninstall) -> Result<ExitCode> {
     let places = Places::find(shared, args)?;
     places.enter()?;
@@ -60,7 +62,7 @@ pub(crate) fn run(shared: &Shared, args: &Uninstall) -> Result<ExitCode> {
     if plan.is_empty() {
         return told(shared, &Uninstalled::default());
     }
-    // The answer goes to standard output, and may be JSON.
+    // Print the plan to standard error, because standard output is reserved for the result, which may be JSON.
     say_part(format_args!("{}", table::uninstall_plan(&plan)));
     if !args.yes && !confirmed()? {
         return Err(Usage("not confirmed, so nothing was changed; answer yes, or add --yes".into()).into());
@@ -70,8 +72,8 @@ pub(crate) fn run(shared: &Shared, args: &Uninstall) -> Result<ExitCode> {
     explain_interrupts()?;
     agent.stop_making_networks(&places);
     docker::remove_networks(&places, &mut outcome);
-    // First, because it may refuse, and then nothing is changed: it takes no more pods while it leaves, and nobody does
-    // once it is gone.
+    // Stop the agent before removing its state, because it may refuse, and then that state must stay intact. The agent accepts
+    // no new pods while it leaves, and none can be added after it has exited.
     let lock = match agent.end(&places, lock, &mut outcome) {
         Ok(lock) => lock,
         Err(error) => {
@@ -82,7 +84,8 @@ pub(crate) fn run(shared: &Shared, args: &Uninstall) -> Result<ExitCode> {
             return Err(error);
         }
     };
-    // So that no runtime goes on calling the plugin for nothing, and a plugin that still runs leaves no DEL behind.
+    // Remove the CNI configuration and plugin first, so that runtimes stop calling the plugin. Its queue of DEL requests is
+    // removed later, in case a running plugin still adds to it.
     files::remove_all(&Files::find(&places).of_runtime(&places), &mut outcome);
     docker::remove_name_server(&places, &mut outcome);
     carry_out(&places, &mut outcome);
@@ -117,7 +120,7 @@ fn plan(places: &Places, agent: &Agent) -> Result<UninstallPlan> {
     })
 }
 
-/// The settings that are to be put back, and notes about those that stay.
+/// Returns the sysctls that will be restored, and notes about those that will be left unchanged.
 fn settings(places: &Places) -> (Vec<Setting>, Vec<String>) {
     let file = places.saved_settings();
     match sysctl::saved(&places.settings, &file) {
@@ -139,8 +142,8 @@ fn settings(places: &Places) -> (Vec<Setting>, Vec<String>) {
     }
 }
 
-/// In this order: others do not send here any more, then the kernel, its settings, and at last the files, which tell the
-/// next try what there is to do.
+/// Performs the removal in this order: leave the store, so that other nodes stop sending traffic here; remove kernel objects;
+/// restore sysctls; delete files. Files come last, because a later attempt needs them to know what remains.
 fn carry_out(places: &Places, outcome: &mut Uninstalled) {
     store::leave(places, outcome);
     clear_kernel(places, outcome);
@@ -148,7 +151,7 @@ fn carry_out(places: &Places, outcome: &mut Uninstalled) {
     let complete = outcome.failed.is_empty();
     let mut files = Files::find(places);
     if !complete {
-        // Old values and the id are wanted by whoever tries again.
+        // Keep the saved sysctl values and the node's ID, which the next attempt needs.
         files.keep_memory(places);
     }
     outcome.kept.extend(files.kept.iter().cloned());
@@ -198,7 +201,7 @@ fn put_back(places: &Places, outcome: &mut Uninstalled) {
     }
 }
 
-/// Asks a person; without one the answer is no.
+/// Asks the user for confirmation. Returns false if standard input is not a terminal.
 pub(crate) fn confirmed() -> Result<bool> {
     if !io::stdin().is_terminal() {
         return Ok(false);
@@ -210,7 +213,7 @@ pub(crate) fn confirmed() -> Result<bool> {
     Ok(answer.trim() == "yes")
 }
 
-/// An agent is in the way.
+/// Returns the failure for an agent that is still running and blocks the uninstall.
 fn in_the_way(message: String) -> Failure {
     Failure { code: FailureCode::TryAgain, message }
 }

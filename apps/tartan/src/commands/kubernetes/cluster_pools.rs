@@ -1,4 +1,4 @@
-//! Finds the ranges from which a cluster expects its pods' addresses, as the pools of a new network.
+//! Finds the pod CIDRs that a Kubernetes cluster is configured with. They become the pools of a new ClusterNetwork.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,7 @@ use crate::client::kubectl::{items, text};
 
 const FLAG: &str = "--cluster-cidr=";
 
-/// Returns the `--cluster-cidr` of a controller manager among these pods.
+/// Returns the ranges in the `--cluster-cidr` flag of the kube-controller-manager pod, if `pods` contains one.
 pub(super) fn of_controller_manager(pods: &[Value]) -> Vec<Cidr> {
     let is_it = |pod: &&Value| {
         text(pod, "/metadata/name").is_some_and(|name| name.starts_with("kube-controller-manager"))
@@ -21,8 +21,9 @@ pub(super) fn of_controller_manager(pods: &[Value]) -> Vec<Cidr> {
     ranges.split(',').filter_map(|range| range.trim().parse().ok()).filter(is_pool).collect()
 }
 
-/// Estimates the ranges from the `podCIDRs` of Nodes, where the controller manager is no pod. Each has room for 256 nodes, as
-/// the defaults of most distributions do, unless that would include the address of a node or of the `api` Service.
+/// Estimates the cluster's pod CIDRs from the `podCIDRs` of its Nodes, for clusters where the controller manager does not run
+/// as a pod. Each range is widened to hold 256 nodes, like the defaults of most distributions, but not so far that it includes
+/// a node's address or the API server's Service address (`api`).
 pub(super) fn of_nodes(nodes: &[Value], api: Option<IpAddr>) -> Vec<Cidr> {
     let given = nodes.iter().flat_map(|node| items(node, "/spec/podCIDRs"));
     let given: Vec<Cidr> = given.filter_map(|range| range.as_str()?.parse().ok()).collect();

@@ -1,5 +1,5 @@
-//! `tartan find-api-server`: tells the agent at which address the kubelet reaches the API server. It runs in a container of its
-//! own, so that the agent never sees the kubelet's credentials.
+//! `tartan find-api-server`: reads the API server's address from the kubelet's kubeconfig, and writes it to a file for the
+//! agent. The command runs in a separate container, so that the agent never sees the kubelet's credentials.
 
 use std::path::PathBuf;
 
@@ -10,7 +10,7 @@ use tartan_api::api_servers::OF_KUBELET;
 
 use crate::output::say;
 
-/// The names of the kubelet's kubeconfig with kubeadm, with k3s and RKE2, and with most other installers.
+/// File names of the kubelet's kubeconfig, in this order: kubeadm; k3s and RKE2; most other installers.
 const FILES: [&str; 3] = ["kubelet.conf", "kubelet.kubeconfig", "kubeconfig"];
 
 #[derive(Debug, Args)]

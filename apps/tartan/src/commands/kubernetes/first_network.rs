@@ -1,7 +1,8 @@
 //! `tartan create-network`: creates the cluster's first ClusterNetwork, or applies changed settings of the manifest to it.
 //!
-//! `kubectl apply` refuses an object whose kind is defined in the same file, so the manifest has the network as text, and each
-//! agent's pod runs this first. Only the installer's Job may change a network that exists.
+//! `kubectl apply` rejects an object whose CRD is defined in the same file. The manifest therefore holds the ClusterNetwork as
+//! text in a ConfigMap, and each agent's pod runs this command before the agent starts. Only the installer Job may change an
+//! existing network.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -24,15 +25,17 @@ use crate::input::usage::Usage;
 use crate::output::say;
 
 const CONTROL_PLANE: &str = "/api/v1/namespaces/kube-system/pods?labelSelector=tier%3Dcontrol-plane";
-/// The time between two attempts.
+/// Delay between two attempts to create or update the network.
 const PAUSE: Duration = Duration::from_secs(1);
 pub(super) const NETWORKS: &str = "/apis/tartan.dev/v1alpha1/clusternetworks";
-/// What agents publish once there is a network. The kinds are defined together, so that `kubectl delete --filename` and a manifest
-/// that is applied again begin anew with both.
+/// API path of the NodeStates, which agents publish once a network exists. Their CRD is installed and deleted together with the
+/// ClusterNetwork CRD, so running `kubectl delete --filename` and applying the manifest again resets both.
 pub(super) const NODES: &str = "/apis/tartan.dev/v1alpha1/nodestates";
-/// How long to wait for the API server. Then the kubelet shows the error, and tries again.
+/// How long to keep retrying requests to the API server. After that the command fails, and the kubelet shows the error and
+/// restarts it.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// The same on a node where an agent has run before: it has to start while the API server is away.
+/// Shorter retry timeout for a node where an agent has run before, because that agent must start even while the API server is
+/// down.
 const OUTAGE: Duration = Duration::from_secs(10);
 
 /// Arguments of `tartan create-network`.
@@ -63,25 +66,26 @@ enum Step {
     Update,
 }
 
-/// The network of the manifest.
+/// The ClusterNetwork as the manifest specifies it.
 #[derive(Debug, Clone)]
 struct Wanted {
     network: ClusterNetwork,
-    /// The keys that it names.
+    /// The keys that the manifest sets explicitly, with their values.
     settings: Settings,
-    /// The id of its Helm revision.
+    /// ID of the Helm revision that the manifest belongs to.
     revision: Option<String>,
 }
 
-/// Creates or updates the network. One that a user has deleted stays deleted.
+/// Creates or updates the ClusterNetwork. A network that a user has deleted is not recreated, unless `--again` is given.
 ///
 /// # Errors
-/// Fails if the file is invalid, or the API server does not answer or refuses, unless the agent can start without this.
+/// Fails if the file is invalid, or if the API server is unreachable or rejects a request. If the agent can start anyway, the
+/// error is only printed.
 pub(crate) fn create_network(args: &CreateNetwork) -> Result<()> {
     let is_old = !args.again && args.state_dir.join("node.json").exists();
     let has_network = || api_server(args).and_then(|api| api.list(NETWORKS)).is_ok_and(|all| !all.is_empty());
     match create(args, if is_old { OUTAGE } else { PATIENCE }) {
-        // Wrong settings or a refused change must not keep the node from the network that there is.
+        // Invalid settings or a rejected change must not prevent the node from joining the existing network.
         Err(error)
             if !args.wait && !args.again && args.step != Some(Step::Update) && (is_old || has_network()) =>
         {
@@ -103,7 +107,7 @@ fn api_server(args: &CreateNetwork) -> Result<ApiServer, ApiError> {
     Ok(ApiServer::of_this_pod()?.also_at(&files))
 }
 
-/// Returns the outcome in words.
+/// Creates or updates the network, retrying until the timeout. Returns a message that describes the outcome.
 fn create(args: &CreateNetwork, mut patience: Duration) -> Result<String> {
     let wanted = read(&args.file)?;
     let (api, start) = (api_server(args)?, Instant::now());
@@ -112,7 +116,7 @@ fn create(args: &CreateNetwork, mut patience: Duration) -> Result<String> {
             Ok(outcome) => return Ok(outcome),
             Err(error) => error,
         };
-        // The manifest defines the kinds after the agents.
+        // The CRDs may not exist yet, because the manifest lists them after the agents' DaemonSet. Wait for the full timeout.
         if matches!(error.downcast_ref(), Some(ApiError::Refused { status: 404, .. })) {
             patience = PATIENCE;
         }
@@ -129,11 +133,12 @@ fn attempt(
     CreateNetwork { again, step, .. }: &CreateNetwork,
 ) -> Result<String> {
     let may_update = !again && *step != Some(Step::Create);
-    // The kubelet may mount an outdated copy, which would look like a rollback.
+    // The kubelet may mount an outdated copy of the ConfigMap, which would look like a rollback. Read it from the API server.
     let is_copy_in_doubt = may_update && (step.is_some() || mounted.revision.is_some());
     let current = is_copy_in_doubt.then(|| read_config_map(api)).transpose()?;
     let Wanted { network, settings, revision } = current.as_ref().unwrap_or(mounted);
-    // Read first, so that the NodeState of an agent that starts meanwhile is not taken for a trace of a deleted network.
+    // List NodeStates before networks. Otherwise the NodeState of an agent that starts in between would be mistaken for a
+    // leftover of a deleted network.
     let had_one = !api.list(&format!("{NODES}?limit=1"))?.is_empty();
     let (existing, name) = (api.list(NETWORKS)?, network.metadata.name.as_str());
     if let Some(same) = existing.iter().find(|other| text(other, "/metadata/name") == Some(name)) {
@@ -151,7 +156,7 @@ fn attempt(
         );
     }
     let pools = if network.spec.pools.is_none() { pools_of_cluster(api)? } else { Vec::new() };
-    // If another node is quicker, this fails and the next attempt finds the network.
+    // If another node creates the network first, the request below fails, and the next attempt finds that network.
     let authentication =
         if verdict::has_password() { Authentication::Password } else { Authentication::NodeKeys };
     api.create(NETWORKS, &completed(network.clone(), revision.as_deref(), &pools, authentication)?)?;
@@ -161,7 +166,7 @@ fn attempt(
 fn update(api: &ApiServer, name: &str, update: NetworkUpdate) -> Result<String> {
     let NetworkUpdate { changed, kept, patch } = update;
     match patch.map_or(Ok(()), |patch| api.patch(&format!("{NETWORKS}/{name}"), &patch)) {
-        // Another attempt would be refused, too.
+        // Do not retry: the API server would reject the patch again.
         Err(error @ ApiError::Refused { status: 400 | 403 | 422, .. }) => {
             return Err(Usage(format!("the ClusterNetwork was not updated: {error}")).into());
         }
@@ -185,7 +190,8 @@ fn pools_of_cluster(api: &ApiServer) -> Result<Vec<Cidr>, ApiError> {
     Ok(cluster_pools::of_nodes(&api.list("/api/v1/nodes")?, api.host().parse().ok()))
 }
 
-/// Returns a new network as an object, with the cluster's ranges as its pools and with everything that is decided once.
+/// Returns the JSON object for a new ClusterNetwork. Uses `ranges` as its pools, and records the defaults that are fixed at
+/// creation.
 fn completed(
     mut network: ClusterNetwork,
     revision: Option<&str>,

@@ -1,7 +1,8 @@
-//! Remembers the network's settings at each Helm revision, so that `helm rollback` can restore them.
+//! Records the network's settings at each Helm revision, so that `helm rollback` can restore them.
 //!
-//! An upgrade keeps the values of keys that it omits, so a revision's own values do not describe its network. A rollback applies
-//! the stored manifest of an earlier revision, with that revision's id.
+//! An upgrade keeps the current value of every key that it omits, so a revision's Helm values do not fully describe the
+//! network. A rollback is recognized by its ID: Helm applies the stored manifest of an earlier revision, which contains that
+//! revision's ID.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -9,9 +10,9 @@ use tartan_objects::network::Settings;
 
 /// The annotation of the ClusterNetwork that holds the history.
 pub(super) const ANNOTATION: &str = "tartan.dev/helm-history";
-/// The start of the comment in which the chart writes the revision's id.
+/// Prefix of the YAML comment in which the chart writes the revision's ID.
 const COMMENT: &str = "# helm-revision: ";
-/// Helm keeps this many revisions by default.
+/// Maximum number of revisions in the history. Matches the number that Helm keeps by default.
 const MAX_REVISIONS: usize = 10;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -20,7 +21,7 @@ struct Revision {
     spec: Value,
 }
 
-/// The revisions that were applied, the current one last.
+/// The Helm revisions that have been applied. The last one is the current revision.
 #[derive(Debug, Default)]
 pub(super) struct HelmHistory(Vec<Revision>);
 
@@ -36,13 +37,13 @@ impl HelmHistory {
         HelmHistory(text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default())
     }
 
-    /// Returns the settings to restore if applying this revision is a rollback.
+    /// Returns the settings to restore if `id` is an earlier revision, which means that Helm is rolling back.
     pub(super) fn rollback_to(&self, id: &str) -> Option<Settings> {
         let revision = self.0.split_last()?.1.iter().find(|revision| revision.id == id)?;
         Some(Settings::of(&json!({"spec": revision.spec})))
     }
 
-    /// Makes a revision the current one, and returns the annotation's value.
+    /// Records revision `id` as the current one, and returns the new value of the history annotation.
     pub(super) fn record(mut self, id: &str, settings: &Settings) -> String {
         let known = self.0.iter().position(|revision| revision.id == id).map(|index| self.0.remove(index));
         self.0.push(known.unwrap_or_else(|| Revision { id: id.into(), spec: settings.to_spec() }));

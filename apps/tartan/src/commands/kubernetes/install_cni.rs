@@ -1,4 +1,4 @@
-//! `tartan install-cni`: puts the plugin where the node's container runtime looks for it.
+//! `tartan install-cni`: copies the CNI plugin into the container runtime's plugin directory.
 
 use std::env;
 use std::fs;
@@ -18,11 +18,11 @@ pub(crate) struct InstallCni {
     folder: PathBuf,
 }
 
-/// Copies the plugin that is beside this program, unless the same one is there. Adds it as `loopback`, too, unless
-/// the node has that plugin from another vendor.
+/// Installs the CNI plugin from the directory of this executable, unless an identical file is already installed. Also installs
+/// it under the name `loopback`, unless the node has another vendor's `loopback` plugin.
 ///
 /// # Errors
-/// When it cannot be read or written.
+/// Fails if the plugin cannot be read or written.
 pub(crate) fn install_cni(args: &InstallCni) -> Result<()> {
     install_plugin(&args.folder)
 }
@@ -36,10 +36,11 @@ pub(crate) fn install_plugin(folder: &Path) -> Result<()> {
 fn install(plugin: &Path, folder: &Path) -> Result<()> {
     let program = fs::read(plugin).with_context(|| format!("cannot read {}", plugin.display()))?;
     copy(&program, &folder.join(PLUGIN))?;
-    // A link would break with a downgrade, and an installer that writes through it would overwrite the plugin.
+    // Install `loopback` as a copy. A symlink would break after a downgrade, and another installer that writes through the
+    // symlink would overwrite Tartan's plugin.
     let loopback = folder.join(LOOPBACK);
     let is_foreign = match loopback.symlink_metadata() {
-        // A link may lead to a directory that this container does not see.
+        // Treat any symlink as another vendor's plugin: its target may be in a directory that this container cannot see.
         Ok(file) => !file.is_file() || !fs::read(&loopback).is_ok_and(|there| is_plugin(&there)),
         Err(_) => false,
     };
@@ -51,7 +52,8 @@ fn copy(program: &[u8], path: &Path) -> Result<()> {
         say(format_args!("{} is up to date", path.display()));
         return Ok(());
     }
-    // The runtime may start the old one at any moment, and the kernel refuses to write to a program that runs (ETXTBSY).
+    // Replace the file atomically. The runtime may start the old plugin at any moment, and the kernel refuses writes to a
+    // running executable (ETXTBSY).
     tartan_files::replace(path, program, 0o755)
         .with_context(|| format!("cannot write {}", path.display()))?;
     say(format_args!("installed {}", path.display()));

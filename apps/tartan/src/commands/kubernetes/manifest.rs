@@ -1,4 +1,4 @@
-//! `tartan manifest`: the Helm chart's template with settings, and the definitions of Tartan's objects.
+//! `tartan manifest`: prints the Helm chart's templates, rendered with the given settings, and Tartan's CRDs.
 
 use anyhow::{Result, anyhow};
 use clap::Args;
@@ -17,15 +17,15 @@ const TEMPLATES: [&str; 3] = [
     include_str!("../../../../../deploy/chart/templates/installer.yaml"),
     include_str!("../../../../../deploy/chart/templates/admission.yaml"),
 ];
-/// The definitions of `tartan.dev`.
+/// The CRDs of the API group `tartan.dev`.
 pub(super) const OWN_CRDS: [&str; 4] = [
     include_str!("../../../../../deploy/chart/crds/clusternetworks.yaml"),
     include_str!("../../../../../deploy/chart/crds/nodestates.yaml"),
     include_str!("../../../../../deploy/chart/crds/nodeendpoints.yaml"),
     include_str!("../../../../../deploy/chart/crds/addressblocks.yaml"),
 ];
-/// The definitions of Calico's objects that the agent reads. They are not part of the manifest, as applying them would replace
-/// those that Calico installed.
+/// The CRDs of the Calico objects that the agent reads. They are not part of the manifest, because applying them would replace
+/// the CRDs that Calico installed.
 pub(super) const CALICO_CRDS: &str = include_str!("../../../../../deploy/calico-crds.yaml");
 
 /// Arguments of `tartan manifest`.
@@ -56,7 +56,7 @@ pub(crate) struct Manifest {
 /// Prints the manifest.
 ///
 /// # Errors
-/// When a setting is wrong, or the network cannot be served.
+/// Fails if a setting is invalid, or if the settings describe an unsupported network.
 pub(crate) fn print_manifest(output: Output, args: &Manifest) -> Result<()> {
     let text = if args.calico_crds { CALICO_CRDS.to_owned() } else { manifest(args)? };
     if output != Output::Json {
@@ -103,7 +103,7 @@ mod tests {
         serde_saphyr::from_multiple_with_options(text, options()).unwrap()
     }
 
-    /// `cargo xtask bless` writes the file.
+    /// Checks that `deploy/tartan.yaml` is up to date. `cargo xtask bless` regenerates the file.
     #[test]
     fn the_file_for_kubectl_is_what_the_program_prints() {
         let text = manifest_of(&[]).unwrap();

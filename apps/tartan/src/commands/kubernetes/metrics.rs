@@ -1,4 +1,4 @@
-//! `tartan serve-metrics`: the container beside the agent that passes its metrics on.
+//! `tartan serve-metrics`: the sidecar container that serves the agent's metrics over HTTPS.
 
 use std::net::{IpAddr, SocketAddr};
 use std::thread;
@@ -27,7 +27,7 @@ pub(crate) struct ServeMetrics {
 /// Serves metrics until a signal ends the process.
 ///
 /// # Errors
-/// When this is no pod, or the port is taken.
+/// Fails if the process does not run in a pod, or if the port is in use.
 pub(crate) fn serve_metrics(args: &ServeMetrics) -> Result<()> {
     end_on_signal()?;
     let address = SocketAddr::new(args.address, args.port);
@@ -36,11 +36,11 @@ pub(crate) fn serve_metrics(args: &ServeMetrics) -> Result<()> {
     match server.run()? {}
 }
 
-/// Has signals end the process. The first process of a container has no default for them (pid_namespaces(7)), and the kubelet would
-/// wait for it.
+/// Makes the process exit on SIGTERM and SIGINT. PID 1 of a container has no default action for these signals
+/// (pid_namespaces(7)), so the kubelet would have to wait for the grace period.
 fn end_on_signal() -> Result<()> {
     let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT]);
-    // Threads that start later block them, too.
+    // Threads that start later inherit this signal mask.
     signals.thread_block().context("cannot block signals")?;
     let wait = move || {
         if signals.wait().is_ok() {

@@ -1,6 +1,7 @@
 //! Applies changed settings of the manifest to an existing ClusterNetwork, without overwriting what users have edited.
 //!
-//! An annotation has a digest of each value that came from a manifest. A key is changed only while it still has that value.
+//! An annotation stores a digest of each value that came from a manifest. A key is updated only if its current value still
+//! matches that digest.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,26 +14,26 @@ use super::helm_history::{self, HelmHistory};
 use super::template::sha256;
 
 const ANNOTATION: &str = "tartan.dev/manifest-digests";
-/// Replaces the digest of a key that a user has edited. It matches no value.
+/// Marker stored instead of a digest for a key that a user has edited. It never matches the digest of a value.
 const EDITED: &str = "edited";
 /// The number of hexadecimal digits of a digest.
 const DIGEST_LENGTH: usize = 12;
 
-/// Digests by key. A key without one had no value.
+/// Digest of each setting's value, by key. A key that is absent from the map had no value.
 type Digests = BTreeMap<String, String>;
 
 /// The changes to a network.
 #[derive(Debug, Default)]
 pub(super) struct NetworkUpdate {
-    /// The settings that are applied. `null` removes a key.
+    /// The settings to apply. A `null` value removes the key.
     pub(super) changed: Settings,
-    /// The settings that are not, because a user may have chosen the network's value.
+    /// The settings that are not applied, because a user may have set the network's current value by hand.
     pub(super) kept: Settings,
-    /// A JSON merge patch, unless there is nothing to write.
+    /// The JSON merge patch to send, or `None` if nothing changes.
     pub(super) patch: Option<Value>,
 }
 
-/// Returns the annotations for a network that is created from the manifest, with the id of its Helm revision.
+/// Returns the annotations for a network that is created from the manifest. `revision` is the ID of the Helm revision, if any.
 pub(super) fn annotations(network: &Value, revision: Option<&str>) -> BTreeMap<&'static str, String> {
     let settings = Settings::of(network);
     let digests: Digests = settings.0.iter().map(|(key, value)| (key.clone(), digest(value))).collect();
@@ -41,7 +42,8 @@ pub(super) fn annotations(network: &Value, revision: Option<&str>) -> BTreeMap<&
 }
 
 impl NetworkUpdate {
-    /// Compares the manifest's settings with a network as the API server has it.
+    /// Computes the update by comparing the manifest's settings (`wanted`) with the network stored in the API server
+    /// (`object`).
     pub(super) fn new(wanted: &Settings, revision: Option<&str>, object: &Value) -> NetworkUpdate {
         let annotation =
             |name: &str| object.pointer("/metadata/annotations").and_then(|all| all.get(name)?.as_str());
@@ -71,10 +73,10 @@ impl NetworkUpdate {
         annotations.extend(revision.map(|id| (helm_history::ANNOTATION, Some(history.record(id, &result)))));
         annotations.retain(|name, value| annotation(name) != value.as_deref());
         update.patch = (!annotations.is_empty() || !update.changed.0.is_empty()).then(|| {
-            // The version makes the patch fail if the network was edited meanwhile.
+            // Including `resourceVersion` makes the patch fail if the network was edited after it was read.
             let version = object.pointer("/metadata/resourceVersion");
             let mut patch = json!({"metadata": {"resourceVersion": version, "annotations": annotations}});
-            // An empty `spec` would count as a change of a network without one.
+            // Omit an empty `spec`: it would count as a change if the network has no `spec`.
             if let Some(patch) = patch.as_object_mut().filter(|_| !update.changed.0.is_empty()) {
                 patch.insert("spec".into(), update.changed.to_spec());
             }
@@ -83,7 +85,8 @@ impl NetworkUpdate {
         update
     }
 
-    /// Changes the keys that the manifest names. Updates the digests of those that stay.
+    /// Computes an upgrade, which changes the keys that the manifest sets. Also updates `digests` for the keys that remain
+    /// unchanged.
     fn upgrade(
         wanted: &Settings,
         object: &Value,
@@ -107,7 +110,8 @@ impl NetworkUpdate {
             }
         }
         let Some(network) = network else { return update };
-        // Another preset has other defaults, and running pods depend on the current ones.
+        // A different preset has different defaults. Keep the current pools and attachment, because running pods depend on
+        // them.
         if let Some(current) = network.resolve().ok().filter(|_| update.changed.0.contains_key("preset")) {
             if !stored.contains_key("pools") {
                 update.changed.0.entry("pools".into()).or_insert(json!(current.pools));
@@ -115,14 +119,15 @@ impl NetworkUpdate {
             let resolve = |settings: &Settings| settings.applied_to(&network).ok()?.resolve().ok();
             let mut keeping = update.changed.clone();
             keeping.0.entry("attachment".into()).or_insert(json!(current.attachment));
-            // Without bridged pods, `weave` would be no segment.
+            // Do not keep the attachment when switching to `weave`: that preset needs bridged pods to form one Ethernet
+            // segment.
             let differs = resolve(&update.changed)
                 .is_some_and(|new| new.attachment != current.attachment && new.preset != Preset::Weave);
             if differs && resolve(&keeping).is_some() {
                 update.changed = keeping;
             }
         }
-        // Pools keep their block sizes.
+        // Use the values as they are after merging with the network, so that existing pools keep their block sizes.
         let mut completed = Settings::of(&json!(update.changed.applied_to(&network).ok())).0;
         for (key, value) in &mut update.changed.0 {
             *value = completed.remove(key).unwrap_or(value.take());
@@ -150,7 +155,8 @@ fn network_of(object: Value) -> Option<ClusterNetwork> {
     }
 }
 
-/// Returns the values from earlier manifests that the current one omits, and that a new network would not have.
+/// Returns the settings that earlier manifests applied and the current manifest omits, if they differ from the defaults of a
+/// new network.
 fn omitted(all: &Settings, wanted: &Settings, digests: &Digests) -> Settings {
     let meaning = |settings: &Settings| {
         let mut network = network_of(json!({"metadata": {"name": "default"}, "spec": settings.to_spec()}))?;
@@ -162,7 +168,7 @@ fn omitted(all: &Settings, wanted: &Settings, digests: &Digests) -> Settings {
     omitted.0.retain(|key, value| {
         let mut without = all.clone();
         without.0.remove(key);
-        // Tartan writes these itself, and running pods or nodes depend on them.
+        // Skip the keys that Tartan writes itself. Running pods or nodes depend on them.
         !["pools", "attachment", "authentication", "wireguardFallback"].contains(&key.as_str())
             && !wanted.0.contains_key(key)
             && digests.get(key) == Some(&digest(value))

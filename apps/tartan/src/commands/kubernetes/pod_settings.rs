@@ -1,5 +1,5 @@
-//! The resources and tolerations of the agents' pods. They are checked here because the API server would reject only the
-//! DaemonSet, and apply the rest of the manifest.
+//! Validation of the `resources` and `tolerations` of the agents' pods. They are checked before the manifest is printed,
+//! because the API server would reject only the DaemonSet and still apply the rest of the manifest.
 
 use std::collections::BTreeMap;
 

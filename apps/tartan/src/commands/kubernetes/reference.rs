@@ -1,5 +1,5 @@
-//! The reference of objects names every key, at any depth. The keys come from the definitions for Kubernetes, which
-//! [`schemas`](super::schemas) compares with the types.
+//! Tests that `docs/reference/objects.md` mentions every key of every object, at any depth. The keys come from the CRDs, which
+//! [`schemas`](super::schemas) compares with the Rust types.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -10,7 +10,7 @@ use tartan_objects::istio::{AuthorizationSpec, Operation, Source};
 
 use super::schemas::schemas;
 
-/// The parts that every object has.
+/// Top-level keys that every object has, and that therefore need no documentation.
 const PARTS: [&str; 2] = ["spec", "status"];
 
 /// Returns the headings of the sections that describe a kind.
@@ -38,7 +38,7 @@ fn sections_about(kind: &str) -> Vec<&str> {
     }
 }
 
-/// Returns those of a kind's keys that its sections do not have as code.
+/// Returns the `keys` that do not appear in backticks in the reference sections for `kind`.
 fn missing(kind: &str, keys: BTreeSet<String>) -> Vec<String> {
     let (_, page) = pages().into_iter().find(|(path, _)| path == "docs/reference/objects.md").unwrap();
     let headings = sections_about(kind);
@@ -56,7 +56,8 @@ fn all_keys(schema: &Value) -> BTreeSet<String> {
     below.chain(schema.get("items").into_iter().flat_map(all_keys)).collect()
 }
 
-/// Returns the keys of a type that also takes unknown ones, by the names of its fields.
+/// Returns the keys of a type, derived from its field names. Used for types that accept unknown keys, whose parse errors do not
+/// list the known ones.
 fn keys_of<T: Default + Debug>() -> Vec<String> {
     let text = format!("{:?}", T::default());
     let fields = text.split(' ').filter_map(|word| word.strip_suffix(':')).filter(|field| *field != "others");
@@ -85,7 +86,7 @@ fn every_defined_key_is_in_the_reference() {
     assert_eq!(missing("Tier", ["order", "pools"].map(String::from).into()), ["Tier: pools"]);
 }
 
-/// Istio defines this kind itself.
+/// Tartan has no CRD for AuthorizationPolicy, because Istio installs it. The keys therefore come from the Rust types.
 #[test]
 fn every_key_of_istios_policies_that_is_read_is_in_the_reference() {
     let keys = [keys_of::<AuthorizationSpec>(), keys_of::<Source>(), keys_of::<Operation>()].concat();

@@ -1,4 +1,4 @@
-//! The definitions of our kinds for Kubernetes say the same as the types that read them.
+//! Tests that the CRDs match the Rust types that parse the objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use tartan_objects::secret::{PasswordSource, SecretKeyRef};
 
 use super::manifest::{CALICO_CRDS, OWN_CRDS};
 
-/// The definitions, by `GROUP/KIND`.
+/// Returns the OpenAPI schema of each CRD, keyed by `GROUP/KIND`.
 pub(super) fn schemas() -> BTreeMap<String, Value> {
     let texts = OWN_CRDS.into_iter().chain([CALICO_CRDS]);
     let definitions = texts.flat_map(objects);
@@ -43,7 +43,7 @@ fn objects(text: &str) -> Vec<Value> {
     serde_saphyr::from_multiple_with_options(text, options()).unwrap()
 }
 
-/// The part of a definition at a path such as `spec.pools.*`.
+/// Returns the part of a kind's schema at a path such as `spec.pools.*`.
 fn part(kind: &str, path: &str) -> Value {
     let step = |key: &str| if key == "*" { "/items".to_owned() } else { format!("/properties/{key}") };
     let pointer: String = path.split('.').map(step).collect();
@@ -57,7 +57,7 @@ fn keys(schema: &Value) -> BTreeSet<String> {
 
 #[track_caller]
 fn assert_defined<T: DeserializeOwned>(kind: &str, path: &str) {
-    let Err(unknown) = serde_json::from_str::<T>(r#"{"": 1}"#) else { panic!("{path} takes every key") };
+    let Err(unknown) = serde_json::from_str::<T>(r#"{"": 1}"#) else { panic!("{path} accepts unknown keys") };
     let read: BTreeSet<String> = keys_named_by(&unknown.to_string()).into_iter().collect();
     assert_eq!(keys(&part(kind, path)), read, "{kind}: {path}");
 }
@@ -128,7 +128,7 @@ fn assert_rules_defined(kind: &str) {
     }
 }
 
-/// Compares an object in which every key has a value with its definition, and its parts that are objects too.
+/// Asserts that a serialized object matches its CRD at each path in `parts`. Every field at these paths must have a value.
 #[track_caller]
 fn assert_written(object: impl Serialize, parts: &[&str]) {
     let object = serde_json::to_value(object).unwrap();
@@ -206,7 +206,7 @@ fn examples_of_the_documentation_are_valid() {
     assert!(count > 7, "only {count} objects were found");
 }
 
-/// Kubernetes, "Custom Resource Definition", section "Specifying a structural schema".
+/// See the Kubernetes documentation, "Custom Resource Definition", section "Specifying a structural schema".
 #[test]
 fn definitions_are_structural_and_describe_every_field() {
     fn check(schema: &Value, at: &str) {
@@ -231,7 +231,7 @@ fn definitions_are_structural_and_describe_every_field() {
     }
 }
 
-/// Lists the parts of a value that the API server would refuse or drop.
+/// Validates a value against a schema. Returns a message for each part that the API server would reject or drop.
 fn mistakes(value: &Value, schema: &Value, at: &str) -> Vec<String> {
     let is_whole = value.is_i64() || value.is_u64();
     let is_right = match schema["type"].as_str() {
@@ -248,7 +248,7 @@ fn mistakes(value: &Value, schema: &Value, at: &str) -> Vec<String> {
     let is_within = schema["minimum"].as_i64().is_none_or(|least| number >= least)
         && schema["maximum"].as_i64().is_none_or(|most| number <= most);
     if !is_right || !is_listed || !is_within {
-        return vec![format!("{at}: {value} does not fit {schema}")];
+        return vec![format!("{at}: {value} does not match {schema}")];
     }
     let mut found = Vec::new();
     for key in schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str) {

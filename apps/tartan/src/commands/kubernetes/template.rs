@@ -1,17 +1,19 @@
-//! The part of Helm's templates that our chart uses: lines with `if`, `else`, `range` and `end`, and values within a line.
+//! Renderer for the subset of Helm's template language that Tartan's chart uses: `if`, `else`, `range` and `end` on their own
+//! lines, and values inside a line.
 //!
-//! Other lines that consist of an action are skipped. They set variables from what only Helm knows, and these are false here.
+//! Any other line that consists only of an action is skipped. Such lines set variables from data that only Helm has, and these
+//! variables evaluate to false here.
 
 use ring::digest::{SHA256, digest};
 use serde_json::Value;
 
-/// A line that decides about those up to its `end`.
+/// An action that opens a block. It controls the lines up to the matching `end`.
 enum Block<'a> {
     If(&'a str),
     Range(&'a str),
 }
 
-/// Returns a template with these values filled in. A value that is missing is `null`.
+/// Renders a template with the given values. A missing value is treated as `null`.
 pub(super) fn fill_in(template: &str, values: &Value) -> String {
     let lines: Vec<&str> = template.lines().collect();
     let mut text = String::with_capacity(template.len());
@@ -19,7 +21,7 @@ pub(super) fn fill_in(template: &str, values: &Value) -> String {
     text
 }
 
-/// Adds lines to a text; `item` is that of the `range` around them.
+/// Renders `lines` and appends the result to `text`. `item` is the current element of the enclosing `range`.
 fn add(lines: &[&str], values: &Value, item: &Value, text: &mut String) {
     let mut rest = lines;
     while let Some((line, behind)) = rest.split_first() {
@@ -46,7 +48,7 @@ fn add(lines: &[&str], values: &Value, item: &Value, text: &mut String) {
     }
 }
 
-/// Returns the text between `{{-` and `}}` of a line that has nothing else.
+/// Returns the text between `{{-` and `}}` if the line consists of only this action.
 fn action(line: &str) -> Option<&str> {
     Some(line.trim().strip_prefix("{{-")?.strip_suffix("}}")?.trim())
 }
@@ -57,7 +59,8 @@ fn block(line: &str) -> Option<Block<'_>> {
     condition.or_else(|| action.strip_prefix("range ").map(Block::Range))
 }
 
-/// Returns the number of lines before this action, which is not in a nested block.
+/// Returns the number of lines before the first action `last` outside nested blocks, or the number of all lines if there is
+/// none.
 fn length(lines: &[&str], last: &str) -> usize {
     let mut depth = 0_usize;
     let is_last = |line: &&str| {
@@ -109,7 +112,7 @@ pub(super) fn sha256(text: &str) -> String {
         .concat()
 }
 
-/// The value at `.`, or at a path such as `.Values.image`.
+/// Returns the value at a path such as `.Values.image`. The path `.` yields `item`.
 fn value<'a>(path: &str, values: &'a Value, item: &'a Value) -> &'a Value {
     let path = path.trim();
     match path.strip_prefix(".Values") {
@@ -133,7 +136,7 @@ fn holds(condition: &str, values: &Value, item: &Value) -> bool {
     }
 }
 
-/// As Go's templates have it: what is empty is false.
+/// Returns the truth value as Go templates define it: null, zero and empty values are false.
 fn is_true(value: &Value) -> bool {
     match value {
         Value::Null => false,

@@ -1,4 +1,4 @@
-//! The values of the chart, as `tartan manifest` reads and checks them.
+//! Parsing and validation of the Helm chart's values for `tartan manifest`.
 
 use std::collections::BTreeSet;
 use std::str::FromStr;
@@ -14,21 +14,22 @@ use super::pod_settings::{Resources, Toleration};
 use crate::input::usage::{Usage, preset};
 
 const DEFAULTS: &str = include_str!("../../../../../deploy/chart/values.yaml");
-/// Let agents read Services. They always may by now, as policies name them, so the setting is taken and has no effect.
+/// Obsolete setting that allowed agents to read Services. Agents now always have this permission, because policies can refer to
+/// Services. The setting is still accepted, but has no effect.
 pub(super) const FORMER_KEY: &str = "services";
-/// The longest name of a Secret. It becomes a part of a volume's name, which has at most 63 characters.
+/// Maximum length of a Secret's name. The name becomes part of a volume name, which is limited to 63 characters.
 pub(super) const MAX_SECRET: usize = 56;
-/// The key of the ClusterNetwork's `spec`.
+/// The chart value that holds the ClusterNetwork's `spec`.
 const NETWORK: &str = "network";
 
-/// A setting as it is typed.
+/// One `--set KEY=VALUE` argument.
 #[derive(Debug, Clone)]
 pub(super) struct Setting {
     pub(super) key: String,
     pub(super) value: Value,
 }
 
-/// The types of the values.
+/// Typed form of the chart's values, used to validate them.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 #[allow(dead_code, reason = "some values are only checked for their type")]
@@ -84,10 +85,11 @@ pub(super) fn defaults() -> Result<Map<String, Value>> {
     serde_saphyr::from_str(DEFAULTS).map_err(|error| anyhow!("invalid chart values: {error}"))
 }
 
-/// Returns the values with these settings, and the network that they describe. Its `spec` in the values has only the named keys.
+/// Applies `settings` to the chart's defaults. Returns the resulting values and the ClusterNetwork that they describe. The
+/// network's `spec` in the values contains only the keys that were set explicitly.
 ///
 /// # Errors
-/// Fails with [`Usage`] if a setting is wrong.
+/// Fails with [`Usage`] if a setting is invalid.
 pub(super) fn with_settings(settings: impl Iterator<Item = Setting>) -> Result<(Value, ClusterNetwork)> {
     let defaults = defaults()?;
     let own_keys: Vec<&str> = defaults.keys().map(String::as_str).filter(|key| *key != NETWORK).collect();
@@ -106,7 +108,7 @@ pub(super) fn with_settings(settings: impl Iterator<Item = Setting>) -> Result<(
         names_api_port |= key == "apiServerPort";
         let is_own = key.split('.').next().is_some_and(|first| first == NETWORK || own_keys.contains(&first));
         set(&mut values, (!is_own).then_some(NETWORK).into_iter().chain(key.split('.')), value);
-        // Each on its own, so that the message names it.
+        // Validate after each setting, so that the error can name the invalid key.
         if let Err(error) = Values::deserialize(&values) {
             let is_unknown = error.to_string().starts_with(&format!("unknown field `{key}`"));
             let others = is_unknown.then(|| format!("; other settings are {}", own_keys.join(", ")));
@@ -183,7 +185,7 @@ impl Values {
     }
 }
 
-/// Replaces the names of Rust types in a parser's message.
+/// Replaces Rust type names in a serde error message with words that users understand.
 fn in_plain_words(error: &str) -> String {
     error
         .replace("expected a nonzero u16", "expected a port from 1 to 65535")

@@ -1,4 +1,5 @@
-//! Waits until agents have accepted the network. The chart's hook does this, so that a held change fails the Helm upgrade.
+//! Waits until the agents have accepted the ClusterNetwork. The chart's hook runs this, so that the Helm upgrade fails if the
+//! agents refuse to apply a change.
 
 use std::fs;
 use std::thread::sleep;
@@ -11,9 +12,10 @@ use tartan_kube_incluster::ApiServer;
 use super::first_network::{NETWORKS, NODES};
 use crate::client::kubectl::{items, text};
 
-/// Where pods mount the encryption password.
+/// Path at which pods mount the encryption password.
 const PASSWORD: &str = "/etc/tartan/secrets/encryption/password";
-/// How long agents may take for a verdict. Kubelets take up to two minutes to pass a new Secret to running pods.
+/// How long to wait for the agents to accept or reject the network. Kubelets take up to two minutes to deliver a new Secret to
+/// running pods.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -22,10 +24,10 @@ pub(super) fn has_password() -> bool {
     fs::metadata(PASSWORD).is_ok_and(|file| file.len() > 0)
 }
 
-/// Returns the outcome in words.
+/// Waits until the agents accept the network's current version, and returns a message that describes the outcome.
 ///
 /// # Errors
-/// Fails with the agents' reason if they do not accept the network's current version.
+/// Fails with the agents' reason if they reject the network's current version, or if no agent checks it in time.
 pub(super) fn wait(api: &ApiServer) -> Result<&'static str> {
     let start = Instant::now();
     loop {

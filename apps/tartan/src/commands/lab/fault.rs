@@ -1,4 +1,4 @@
-//! `tartan lab fault`, parsed.
+//! Command-line arguments of `tartan lab fault`.
 
 use clap::{Args, Subcommand};
 use tartan_netlab::fault::{End, Fault, Pair};

@@ -1,4 +1,4 @@
-//! Does what a line of `tartan lab` says, and gives the exit code.
+//! Runs a parsed `tartan lab` command and returns its exit code.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -26,16 +26,16 @@ use super::{
 };
 use crate::output::{Output, say};
 
-/// The answer is no.
+/// Exit code of `tartan lab matrix` if some pods cannot reach each other.
 const NO: u8 = 1;
 
-/// The lab that is meant if none is named.
+/// Name of the lab if the command line does not give one.
 const USUAL: &str = "lab";
 
-/// Does it; says on standard error what went wrong, as the lab has exit codes of its own.
+/// Runs a lab command. Prints errors to standard error itself, because the lab has its own exit codes.
 ///
 /// # Errors
-/// None: they are told.
+/// Never fails: an error is printed and converted to an exit code.
 pub(crate) fn run(Lab { name, verb }: Lab, of_agent: Option<&str>, output: Output) -> Result<ExitCode> {
     let show = Show { json: output == Output::Json };
     lab_name(name, of_agent).and_then(|lab| dispatch(lab, verb, show)).or_else(|error| {
@@ -88,7 +88,7 @@ fn bring_up(lab: &LabName, flags: Up, show: Show) -> Result<()> {
         (Store::Sqlite, None) => LabStore::Sqlite,
         (Store::Gossip, None) => LabStore::Gossip,
     };
-    // Without a tunnel packets of each family need next hops of it.
+    // The calico preset has no tunnel, so each pod IP family needs next hops of the same family on the nodes.
     let usual = if flags.preset == "calico" { flags.family } else { Families::from(flags.family.first()) };
     let underlay = flags.underlay.unwrap_or(usual);
     let options = up::Options {
@@ -118,7 +118,7 @@ fn bring_up(lab: &LabName, flags: Up, show: Show) -> Result<()> {
 fn take_down(lab: LabName, all: bool, show: Show) -> Result<()> {
     require_root()?;
     let names = if all { labs()?.into_iter().collect() } else { vec![lab] };
-    // One that fails must not keep the others up.
+    // Continue after an error, so that one failure does not leave the other labs running.
     let results: Vec<(LabName, Result<bool>)> = names
         .into_iter()
         .map(|name| {
@@ -224,7 +224,7 @@ fn change_faults(lab: &LabName, verb: FaultVerb, show: Show) -> Result<()> {
     }
 }
 
-/// The lab of `--name`, or of `--lab`, by which other verbs find its agents.
+/// Returns the lab's name from `--name`, or from the global `--lab` flag that other commands use to find a lab's agents.
 fn lab_name(name: Option<LabName>, of_agent: Option<&str>) -> Result<LabName> {
     match (name, of_agent) {
         (Some(name), Some(other)) if name.to_string() != other => {
@@ -238,7 +238,8 @@ fn lab_name(name: Option<LabName>, of_agent: Option<&str>) -> Result<LabName> {
     }
 }
 
-/// `p1` in the namespace that was said, or `namespace/p1`.
+/// Parses a pod name given as `NAME` or `NAMESPACE/NAME`. `namespace` is the value of `-n`, and must not conflict with the
+/// name.
 fn pod_name(text: &str, namespace: Option<Name>) -> Result<PodName> {
     let wrong = |why: &str| Usage(format!("pod {text:?}: {why}"));
     match (text.split_once('/'), namespace) {

@@ -1,4 +1,4 @@
-//! What `tartan lab` prints: tables for people, JSON with stable names for scripts.
+//! Output of `tartan lab`: human-readable tables, or JSON with stable field names for scripts.
 
 use anyhow::Result;
 use serde::Serialize;
@@ -15,7 +15,7 @@ use tartan_objects::label::Labels;
 use crate::output;
 use crate::output::table::Layout;
 
-/// How to print.
+/// Prints the results of lab commands, as text or as JSON.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Show {
     pub(super) json: bool,
@@ -38,11 +38,11 @@ impl Show {
         self.print(status, || tables(status))
     }
 
-    /// What `up` has built, and what to do with it.
+    /// Prints the lab that `tartan lab up` created, followed by commands to try next.
     pub(super) fn built(self, status: &LabStatus, is_demo: bool) -> Result<()> {
         self.print(status, || {
             let name = &status.name;
-            // The usual lab needs no name.
+            // The default lab needs no `--lab` flag.
             let flag = if name.to_string() == "lab" { String::new() } else { format!(" --lab {name}") };
             let third = match status.pods.first() {
                 Some(pod) => format!("exec{flag} {} -- sh", pod.name),

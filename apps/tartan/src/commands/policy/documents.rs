@@ -1,4 +1,4 @@
-//! Findings about objects that Tartan does not enforce itself.
+//! Lint checks for objects that Tartan does not enforce itself.
 
 use serde_json::{Map, Value};
 use tartan_api::verb::LintRow;
@@ -18,8 +18,8 @@ pub(super) fn unenforced(documents: &[(Value, Source)]) -> Vec<LintRow> {
     documents.iter().filter_map(row).collect()
 }
 
-/// Returns a finding for each CUSTOM policy of Istio that gives a pod a second authorizer. Istio then denies every request that
-/// either policy matches.
+/// Returns a finding for each Istio AuthorizationPolicy with action CUSTOM that gives a pod a second authorization provider.
+/// Istio allows only one provider per pod, and denies every request that either policy matches.
 pub(super) fn second_authorizers(documents: &[(Value, Source)]) -> Vec<LintRow> {
     let policies: Vec<(CustomPolicy<'_>, &Source)> =
         documents.iter().filter_map(|(it, source)| Some((CustomPolicy::of(it)?, source))).collect();
@@ -39,16 +39,16 @@ pub(super) fn second_authorizers(documents: &[(Value, Source)]) -> Vec<LintRow> 
     policies.iter().enumerate().filter_map(row).collect()
 }
 
-/// An AuthorizationPolicy that has Istio ask an authorizer.
+/// An Istio AuthorizationPolicy with action CUSTOM, which delegates decisions to an external authorizer.
 struct CustomPolicy<'a> {
     document: &'a Value,
     provider: &'a str,
     scope: Scope<'a>,
-    /// The Gateways and Services that it names instead of a selector.
+    /// The Gateways and Services that the policy targets through `targetRef` or `targetRefs`, instead of a selector.
     targets: Vec<&'a Value>,
 }
 
-/// The pods with some labels, in one namespace or in all.
+/// A set of pods, selected by labels in one namespace, or in all namespaces if `namespace` is `None`.
 struct Scope<'a> {
     namespace: Option<&'a str>,
     labels: Option<&'a Map<String, Value>>,
@@ -68,13 +68,13 @@ impl<'a> CustomPolicy<'a> {
         Some(CustomPolicy { document, provider: text(document, "/spec/provider/name")?, scope, targets })
     }
 
-    /// Whether some pod is sure to get both policies.
+    /// Returns true if both policies certainly apply to the same pod or target.
     fn meets(&self, other: &CustomPolicy<'_>, pods: &[Scope<'_>]) -> bool {
         if !self.targets.is_empty() && !other.targets.is_empty() {
             let is_shared = self.targets.iter().any(|target| other.targets.contains(target));
             return is_shared && self.scope.namespace == other.scope.namespace;
         }
-        // Only a target's namespace is known, not its labels.
+        // The labels of a target's pods are unknown, so only a policy without targets can be shown to cover a scope.
         let covers = |one: &CustomPolicy<'_>, scope| one.targets.is_empty() && one.scope.covers(scope);
         covers(self, &other.scope)
             || covers(other, &self.scope)
@@ -83,7 +83,7 @@ impl<'a> CustomPolicy<'a> {
 }
 
 impl<'a> Scope<'a> {
-    /// The namespace and the labels of a Pod, or of a workload's pods.
+    /// Returns the namespace and labels of a Pod, or of a workload's pod template.
     fn of_pods(document: &'a Value) -> Option<Scope<'a>> {
         let is_pod = text(document, "/kind")? == "Pod";
         let labels =

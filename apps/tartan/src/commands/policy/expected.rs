@@ -1,4 +1,4 @@
-//! Files that say which connections are to be allowed, and which are not.
+//! Test case files for `tartan policy test`: lists of connections with their expected verdicts.
 
 use std::path::Path;
 
@@ -16,9 +16,9 @@ use crate::output::say;
 use tartan_objects::object::Object;
 use tartan_policy::analysis::OfflineCluster;
 
-/// A connection, with what should become of it.
+/// A test case: a connection and its expected verdict.
 pub(crate) struct Expected {
-    /// The file, and the line that it begins at.
+    /// Location of the test case, as `FILE:LINE`.
     place: String,
     written: Written,
     asked: Explain,
@@ -42,27 +42,27 @@ struct Written {
     verdict: Verdict,
 }
 
-/// A connection of which something else becomes than a file says.
+/// A failed test case: a connection whose verdict differs from the expected one.
 #[derive(Debug, Serialize)]
 pub(crate) struct Difference {
     pub(crate) from: String,
     pub(crate) to: String,
     pub(crate) protocol: String,
-    /// The request, if it is about one.
+    /// The HTTP request, if the test case has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) http: Option<String>,
     pub(crate) expected: Verdict,
     pub(crate) found: Verdict,
-    /// Who decides; None if no policy is about it.
+    /// The rule that decided the verdict, or `None` if no policy applies to the connection.
     pub(crate) rule: Option<RuleName>,
-    /// Where it is expected, as `FILE:LINE`.
+    /// Location of the test case, as `FILE:LINE`.
     pub(crate) place: String,
 }
 
-/// Reads a list of what is expected.
+/// Reads the test cases from a YAML file.
 ///
 /// # Errors
-/// With the place of the first mistake.
+/// Fails if the file is unreadable, empty or invalid. The error gives the location of the first mistake.
 pub(crate) fn read(path: &Path) -> Result<Vec<Expected>, BadInput> {
     let (file, text) = files::text(path).map_err(BadInput::File)?;
     let parts = object::documents(&text);
@@ -125,7 +125,8 @@ impl Written {
     }
 }
 
-/// Warns if a policy has the peer `nodes` and a case names its server by address, but the files lack a node's addresses.
+/// Warns if a verdict may be wrong because the files lack the addresses of some nodes. This matters only if a policy has the
+/// peer `nodes` and a test case gives its destination as an IP address.
 pub(super) fn warn_of_unknown_nodes(cases: &[Expected], objects: &[Object], site: &OfflineCluster) {
     let selects_nodes = |object: &Object| matches!(object, Object::Policy(policy) if policy.cluster_policy().is_some_and(|spec| spec.selects_nodes()));
     let by_address =
@@ -141,7 +142,7 @@ pub(super) fn warn_of_unknown_nodes(cases: &[Expected], objects: &[Object], site
     }
 }
 
-/// Warns if a verdict depends on the address of a pod that the files do not give.
+/// Warns if a verdict depends on a pod's IP address, and the files do not contain that address.
 pub(super) fn warn_of_unknown_addresses(cases: &[Expected], site: &OfflineCluster) {
     let mut uncertain =
         cases.iter().filter_map(|case| Some((&case.place, site.unknown_address(&case.asked)?)));
@@ -161,10 +162,10 @@ fn text(error: impl ToString) -> String {
 }
 
 impl Expected {
-    /// Asks what becomes of the connection; None if it is what is expected.
+    /// Evaluates the connection with `ask`. Returns the difference, or `None` if the verdict is the expected one.
     ///
     /// # Errors
-    /// When nobody knows.
+    /// Fails if `ask` cannot evaluate the connection. The error includes the location of the test case.
     pub(crate) fn compare(
         &self,
         ask: impl FnOnce(&Explain) -> Result<(Verdict, Option<RuleName>)>,

@@ -13,15 +13,15 @@ pub(crate) use matrix::Matrix;
 
 use crate::output::table;
 
-/// Groups, and the access that each has to the others.
+/// The policy graph: groups of endpoints, and the connections allowed between them.
 pub(crate) struct Graph<'a> {
-    /// Sorted by section, then by name.
+    /// All groups, sorted by section and then by name.
     groups: Vec<Group<'a>>,
-    /// By the indexes of client and server.
+    /// Allowed connections, keyed by the indexes of the client group and the server group in `groups`.
     access: BTreeMap<(usize, usize), Access<'a>>,
-    /// Whether connections that no rule allows are shown, too.
+    /// Whether to also show connections that are allowed by default, without a rule.
     shows_default: bool,
-    /// True if a hidden edge may allow connections of only some members of a shown pair.
+    /// True if a hidden edge may allow connections between some, but not all, members of two groups that are shown.
     hides_exceptions: bool,
     /// The filter that selected the edges.
     focus: Option<&'a GraphFocus>,
@@ -44,11 +44,11 @@ enum Section<'a> {
     Mixed,
 }
 
-/// The connections from one group to another: one edge for each protocol and set of HTTP requests.
+/// The connections allowed from one group to another: one edge for each protocol and set of HTTP requests.
 #[derive(Default)]
 struct Access<'a>(Vec<&'a GraphEdge>);
 
-/// How much access a client has, which selects the color.
+/// The kind of access that a client has to a server. It determines the color in the picture.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Ports,
@@ -59,8 +59,8 @@ enum Kind {
 }
 
 impl<'a> Graph<'a> {
-    /// Arranges edges. Without `shows_default`, groups that no rule connects to any other are left out, unless that leaves
-    /// nothing to show.
+    /// Builds the graph from its edges. Unless `shows_default` is set, omits groups that have only connections allowed by
+    /// default. If that would omit everything, all groups are shown.
     pub(crate) fn new(
         edges: &'a [GraphEdge],
         shows_default: bool,
@@ -79,8 +79,8 @@ impl<'a> Graph<'a> {
                 access.entry((client, server)).or_default().0.push(edge);
                 continue;
             }
-            // The ends of a hidden edge may be larger than the shown groups, because filters split groups, and many clients
-            // are merged.
+            // The groups of a hidden edge may be larger than the groups that are shown, because filters split groups and large
+            // sets of clients are merged. Find the shown groups that overlap them.
             let [clients, servers] = ends.map(|end| {
                 let overlapping = groups.iter().enumerate().filter(|(_, group)| end.may_overlap(group));
                 overlapping.map(|(index, group)| (index, end.contains(group))).collect::<Vec<_>>()
@@ -113,7 +113,8 @@ impl<'a> Graph<'a> {
         self.access.iter().filter(|(_, access)| self.shows(access)).map(|(pair, access)| (*pair, access))
     }
 
-    /// Returns true if the ports of an access are shown. Default access is shown if a rule denies some of its ports.
+    /// Returns true if the ports of `access` are shown. Connections allowed by default are normally hidden, but are shown if a
+    /// rule denies some of their ports.
     fn shows(&self, access: &Access<'_>) -> bool {
         let has_exception = access.0.iter().any(|edge| edge.by_default && !is_open_by_default(edge));
         self.shows_default || access.kind() != Kind::Default || has_exception
@@ -146,7 +147,7 @@ impl<'a> Group<'a> {
         self.is_partial() || other.is_partial() || other.names.iter().any(|name| self.names.contains(name))
     }
 
-    /// Returns the first name without its namespace, and the number of other members.
+    /// Returns a short label: the first member's name without its namespace, followed by the number of other members.
     fn label(&self) -> String {
         let first = self.names.first().map_or("", String::as_str);
         let first = match self.section {
@@ -156,7 +157,7 @@ impl<'a> Group<'a> {
         if self.count > 1 { format!("{first} +{}", self.count - 1) } else { first.to_owned() }
     }
 
-    /// Returns all known names.
+    /// Returns the names of all listed members as one string.
     fn members(&self) -> String {
         Names::first(usize::MAX, self.names.iter()).among(self.count).to_string()
     }
@@ -234,7 +235,7 @@ impl Kind {
         }
     }
 
-    /// Returns the colors for areas and for lines.
+    /// Returns the fill color and the line color.
     fn colors(self) -> (&'static str, &'static str) {
         match self {
             Kind::Ports => ("#a7e3b5", "#1a7f37"),
@@ -318,7 +319,7 @@ mod tests {
                 .matches("<title>not evaluated")
                 .count()
         };
-        // From api to itself, and with the filter also from web to db.
+        // The cell from api to itself is not evaluated. With the filter, the cell from web to db is not evaluated either.
         assert_eq!((unknown_cells(None), unknown_cells(Some(&focus))), (1, 2));
     }
 
@@ -333,7 +334,7 @@ mod tests {
         ];
         assert!(svg(&edges).contains("<title>shop/web → shop/api: tcp all (allowed by default"));
         assert!(svg(&edges).contains(">denied<"));
-        // Only one member of the column's group is reached by default.
+        // Now the default access reaches only one member of the server group (shop/api, but not shop/cache).
         edges[1] = edge(&["other/job"], &["shop/api", "shop/cache"], "tcp", &["80"]);
         assert!(svg(&edges).contains(">denied, unless"));
     }

@@ -1,4 +1,4 @@
-//! Settings of Istio and Envoy by which calls pass that nobody asks the agent about.
+//! Lint checks for Istio and Envoy settings that let requests bypass the agent's authorization check.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -9,7 +9,7 @@ use tartan_api::verb::LintRow;
 use tartan_objects::meta::Source;
 use tartan_objects::object::{self, AliasBudget};
 
-/// What is wrong with a setting.
+/// A way in which requests can bypass authorization, or a part of a document that could not be checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Gap {
     FailsOpen,
@@ -19,7 +19,7 @@ enum Gap {
     Unread,
 }
 
-/// Returns the settings that leave a gap, of all documents as they are written.
+/// Returns a finding for each setting in the raw documents that lets requests bypass authorization.
 pub(super) fn gaps(documents: &[(Value, Source)]) -> Vec<LintRow> {
     let aliases = AliasBudget::default();
     documents.iter().flat_map(|(document, source)| rows(document, source, &aliases)).collect()
@@ -31,7 +31,7 @@ fn rows(document: &Value, source: &Source, aliases: &AliasBudget) -> Vec<LintRow
     if is_asked_in_part(document) {
         found.insert(Gap::AskedInPart);
     }
-    // A ConfigMap has the configuration of a mesh, or of Envoy, as text.
+    // A ConfigMap can contain mesh or Envoy configuration as YAML text in `data`.
     let files = document.pointer("/data").and_then(Value::as_object).into_iter().flat_map(Map::values);
     for text in files.filter_map(Value::as_str) {
         if !aliases.admits(text) {
@@ -50,7 +50,7 @@ fn rows(document: &Value, source: &Source, aliases: &AliasBudget) -> Vec<LintRow
 }
 
 impl Gap {
-    /// Its code, and what to do about it.
+    /// Returns the finding's code, and a message that says how to fix it.
     fn words(self) -> (&'static str, &'static str) {
         match self {
             Gap::FailsOpen => (
@@ -80,7 +80,7 @@ impl Gap {
     }
 }
 
-/// Finds keys wherever they are written: the same ones are in Helm's values, in objects and in annotations.
+/// Searches a document recursively for unsafe settings. The same keys can appear in Helm values, in objects and in annotations.
 fn search(part: &Value, found: &mut BTreeSet<Gap>) {
     match part {
         Value::Object(keys) => {
@@ -93,7 +93,7 @@ fn search(part: &Value, found: &mut BTreeSet<Gap>) {
 }
 
 fn gap(key: &str, value: &Value) -> Option<Gap> {
-    // Annotations have the same words behind a prefix, and text for all values.
+    // In annotations, the same keys have a prefix that ends with `/`, and all values are strings.
     let text = value.as_str().map(str::trim);
     // In Helm's values a single port may be a number.
     let leads_past = |ports: fn(&str) -> bool| value.is_number() || text.is_some_and(ports);
@@ -107,8 +107,8 @@ fn gap(key: &str, value: &Value) -> Option<Gap> {
     }
 }
 
-/// Whether a route's settings for a filter switch off the one that asks: by a message of its own, or by that for every filter
-/// (Envoy, "Route based filter chain").
+/// Returns true if a route's per-filter settings disable the ext_authz filter, through either `ExtAuthzPerRoute` or the generic
+/// `FilterConfig` (Envoy documentation, "Route based filter chain").
 fn is_off_for_route(filter: &str, settings: &Value) -> bool {
     let kind = settings.get("@type").and_then(Value::as_str).unwrap_or_default();
     let is_about_asking = match kind.rsplit('.').next() {
@@ -119,7 +119,7 @@ fn is_off_for_route(filter: &str, settings: &Value) -> bool {
     is_about_asking && settings.get("disabled").and_then(Value::as_bool) == Some(true)
 }
 
-/// Whether a policy has Istio ask an authorizer, but not about all requests.
+/// Returns true if the document is a CUSTOM AuthorizationPolicy whose rules send only some requests to the authorizer.
 fn is_asked_in_part(document: &Value) -> bool {
     let is = |pointer: &str, word: &str| document.pointer(pointer).is_some_and(|value| value == word);
     let is_nothing = |value: &Value| value.is_null() || value.as_array().is_some_and(Vec::is_empty);
@@ -129,7 +129,8 @@ fn is_asked_in_part(document: &Value) -> bool {
     is("/kind", "AuthorizationPolicy") && is("/spec/action", "CUSTOM") && !asks_always
 }
 
-/// The object; a file that is none is called by its own name.
+/// Returns the name under which findings about a document are reported. A document without `metadata.name` is named after its
+/// file.
 pub(super) fn name(document: &Value, source: &Source) -> Option<RuleName> {
     let text = |pointer: &str| document.pointer(pointer).and_then(Value::as_str);
     let file = Path::new(&source.file).file_stem().and_then(|name| name.to_str());

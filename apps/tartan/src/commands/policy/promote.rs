@@ -30,7 +30,7 @@ pub(crate) fn is_staged(kind: ObjectKind) -> bool {
 /// The API versions under which a Kubernetes cluster may serve Calico's kinds, the usual one first.
 const API_VERSIONS: [&str; 2] = ["projectcalico.org/v3", "crd.projectcalico.org/v1"];
 
-/// The API version of Calico's kinds that Tartan's stores and CRDs have.
+/// The API version of Calico's kinds in Tartan's stores and CRDs.
 pub(crate) const CALICO_VERSION: &str = API_VERSIONS[0];
 
 /// Returns the API version in which one of Calico's kinds must be written.
@@ -65,9 +65,9 @@ type Document = (ObjectKind, Value);
 /// The writes that promote staged policies.
 #[derive(Default)]
 struct Promotion {
-    /// The policies for some pods. They come first, so that no pod is isolated before its traffic is allowed.
+    /// Policies that select specific pods. They are written first, so that no pod is isolated before its traffic is allowed.
     specific: Vec<Document>,
-    /// The policies for all pods, such as a default deny.
+    /// Policies that select all pods, such as a default deny.
     general: Vec<Document>,
     /// The enforced policies that are staged for deletion.
     deleted: Vec<Document>,
@@ -153,7 +153,7 @@ impl Promotion {
     }
 }
 
-/// Returns true if a value contains no text.
+/// Returns true if a value is null, or consists only of empty objects, empty arrays and nulls.
 fn is_blank(value: &Value) -> bool {
     match value {
         Value::Object(fields) => fields.values().all(is_blank),
@@ -172,7 +172,7 @@ fn enforced(kind: ObjectKind, staged: &Value) -> Value {
         annotations.remove("kubectl.kubernetes.io/last-applied-configuration");
     }
     spec.remove("stagedAction");
-    // Calico's policies keep their group, which differs between clusters.
+    // Calico policies keep the API version of the staged policy, because the API group differs between clusters.
     let api_version = text(staged, "/apiVersion").filter(|_| kind != ObjectKind::NetworkPolicy);
     json!({"apiVersion": api_version.unwrap_or(kind.api_version()), "kind": kind.name(), "metadata": metadata, "spec": spec})
 }
@@ -187,7 +187,7 @@ impl Store<'_> {
         match self {
             Store::Agent(agent) => agent.ask(&Request::Get { kind, name: None }),
             Store::Kubernetes(kubectl) => {
-                // With Calico's API server, both groups show the same objects.
+                // With Calico's API server, both API groups list the same objects, so use only the first non-empty list.
                 for api_version in API_VERSIONS {
                     if let Some(found) = list(kubectl, kind, api_version)?.filter(|found| !found.is_empty()) {
                         return Ok(found);

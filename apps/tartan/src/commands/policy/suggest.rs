@@ -1,4 +1,4 @@
-//! `tartan policy suggest`: writes NetworkPolicies that allow the connections in the flow log, and checks them.
+//! `tartan policy suggest`: generates NetworkPolicies that allow the connections in the flow log, and verifies the result.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
@@ -22,7 +22,7 @@ use crate::input::suggest::did_you_mean;
 use crate::input::usage::Usage;
 use crate::output::{Output, json, print, print_text, say, table};
 
-/// The number of workloads that a message lists.
+/// Maximum number of workloads listed in one message.
 const MAX_LISTED: usize = 20;
 /// The namespace of Kubernetes' own components.
 const SYSTEM_NAMESPACE: &str = "kube-system";
@@ -73,18 +73,18 @@ pub(crate) fn run(shared: &Shared, args: &SuggestArgs) -> Result<ExitCode> {
     log.require_all().map(|()| if is_safe { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// A suggestion that is being written.
+/// Working state while the suggested policies are being generated.
 struct Draft<'a> {
     args: &'a SuggestArgs,
     pods: &'a CurrentPods<'a>,
     suggester: Suggester<'a>,
-    /// The edges that the policies must allow.
+    /// The observed connections that the policies must allow.
     needed: Vec<&'a Edge>,
-    /// Warnings and notes, each with its prefix.
+    /// Messages to print, each starting with `warning:` or `note:`.
     remarks: BTreeSet<String>,
 }
 
-/// Returns true if the flags ask for the policy of this party.
+/// Returns true if `party` is a pod that matches the `--namespace` and `--workload` flags, and so should get a policy.
 fn is_wanted(args: &SuggestArgs, party: &Party) -> bool {
     let is_named = |name: &String| party.workload.as_ref() == Some(name) || full_name(party) == *name;
     party.kind == PartyKind::Pod
@@ -93,7 +93,7 @@ fn is_wanted(args: &SuggestArgs, party: &Party) -> bool {
 }
 
 impl<'a> Draft<'a> {
-    /// Fails unless `--workload` names exactly one workload.
+    /// Fails if `--workload` is given and does not match exactly one workload.
     fn check_workload(&self, edges: &[Edge]) -> Result<(), Usage> {
         let Some(name) = &self.args.workload else { return Ok(()) };
         let all =
@@ -109,7 +109,7 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Chooses the edges to allow, and explains why others are left out.
+    /// Selects the observed connections that the policies must allow, and records remarks on why others are omitted.
     fn choose_edges(&mut self, edges: &'a [Edge]) -> Result<()> {
         let is_concerned =
             |edge: &&Edge| [&edge.source, &edge.destination].iter().any(|it| is_wanted(self.args, it));
@@ -161,7 +161,8 @@ impl<'a> Draft<'a> {
 
     fn write(&mut self, all: &[Edge]) -> Result<Vec<Policy>> {
         let (args, pods) = (self.args, self.pods);
-        // A policy that is written from a part of a workload's traffic would cut the rest.
+        // A policy generated from only part of a workload's traffic would deny the rest, so skip workloads with unread flow
+        // logs.
         let is_observed = |party: &Party| !pods.unobserved.contains(&workload_of(party));
         let (observed, unobserved): (Vec<&Party>, Vec<&Party>) =
             pods.cluster.pods.iter().filter(|pod| is_wanted(args, pod)).partition(|pod| is_observed(pod));
@@ -207,8 +208,8 @@ impl<'a> Draft<'a> {
         Ok(policies)
     }
 
-    /// Returns the DNS servers that get no policy, because a mistake in it would break every workload. A server needs one if its
-    /// namespace gets a default deny.
+    /// Returns the DNS servers that get no policy, because a mistake in such a policy would break every workload. A server is
+    /// not exempt if its namespace gets a default deny.
     fn exempt_dns_servers(&mut self) -> BTreeSet<String> {
         let SuggestArgs { namespace, workload, default_deny, .. } = self.args;
         let lookups =
@@ -222,7 +223,8 @@ impl<'a> Draft<'a> {
         servers
     }
 
-    /// Adds a policy for each peer that still denies a connection. Any other peer must get none, because that would isolate it.
+    /// Adds an allow policy at each peer whose existing policies still deny a needed connection. Other peers must not get a
+    /// policy, because being selected by one would isolate them.
     fn allow_at_peers(&mut self, policies: &mut Vec<Policy>) -> Result<()> {
         let (decisions, _) = self.pods.evaluate(objects_of(policies)?, &self.needed)?;
         for (edge, decision) in self.needed.iter().zip(decisions).filter(|(_, it)| is_denied(it.as_ref())) {
@@ -230,7 +232,7 @@ impl<'a> Draft<'a> {
             let is_at_peer = decision.and_then(|it| it.rule).is_some_and(|rule| rule.direction == side);
             policies.extend(is_at_peer.then(|| self.suggester.allow(edge, side)).flatten());
         }
-        // An edge is needed twice if it was first denied and later allowed.
+        // Remove duplicates. A connection is listed twice in `needed` if it was first denied and later allowed.
         let mut seen = BTreeSet::new();
         policies.retain(|policy| seen.insert(policy.to_yaml(CALICO_VERSION)));
         Ok(())
@@ -247,7 +249,7 @@ fn is_denied(decision: Option<&Decision>) -> bool {
     decision.is_some_and(|decision| decision.verdict == Verdict::Deny)
 }
 
-/// Parses the text that the user gets, so that the checks apply to exactly that.
+/// Converts policies to objects by parsing the same YAML that is printed, so that the checks apply to exactly that text.
 pub(crate) fn objects_of(policies: &[Policy]) -> Result<Vec<Object>> {
     parse(policies.iter().map(|policy| policy.to_yaml(CALICO_VERSION)))
 }

@@ -18,8 +18,9 @@ use crate::output::table;
 pub(crate) fn run(shared: &Shared, args: &UnusedArgs) -> Result<ExitCode> {
     let log = ClusterLog::observed(shared, &args.observed)?;
     let (pods, edges, reach) = (CurrentPods::read(&log)?, log.edges(), log.reach());
-    // Policies may have been added or edited since a connection began, so it is evaluated again. Each external address is,
-    // because different rules may allow them. The rules that were recorded count too: they cover pods that are gone.
+    // Evaluate each connection again, because policies may have changed since it began. Each external address is evaluated
+    // separately, because different rules may allow different addresses. The rules recorded in the flow log also count as used:
+    // they cover pods that no longer exist.
     let edges: Vec<&Edge> = edges.iter().filter(|edge| !edge.is_incidental).collect();
     let (decisions, rules) = pods.evaluate(Vec::new(), &edges)?;
     let current = decisions.iter().flatten().flat_map(|decision| &decision.matched);

@@ -9,24 +9,27 @@ use tartan_api::conflist::{PLUGIN, is_config};
 
 use crate::client::kubectl::{items, text};
 
-/// The names of the configurations in the manifests of flannel and Canal. Their rules may outlive the files.
+/// The CNI network names in the standard manifests of flannel and Canal. Rules with these names may remain after the
+/// configuration files are gone.
 const NETWORK_NAMES: [&str; 2] = ["cbr0", "k8s-pod-network"];
 const PLUGINS: [&str; 3] = ["flannel", "calico", "calico-ipam"];
-/// Directories below the node's root. `/run/calico` stays, because a cgroup file system may be mounted there.
+/// State directories, relative to the node's root. `/run/calico` is not removed, because a cgroup file system may be mounted
+/// there.
 const STATE: [&str; 3] = ["run/flannel", "var/lib/cni/flannel", "var/lib/calico"];
 
-/// The files that were found.
+/// The previous network's files on this node.
 #[derive(Debug, Default)]
 pub(super) struct Files {
     configs: Vec<(PathBuf, Value)>,
     others: Vec<PathBuf>,
     root: PathBuf,
-    /// The configurations that a migration cannot handle.
+    /// A message for each CNI configuration that the migration cannot handle.
     pub(super) problems: Vec<String>,
 }
 
 impl Files {
-    /// Searches the directories of CNI configurations and plugins, and the node's `root`.
+    /// Finds the previous network's files in the CNI configuration directory, in the CNI plugin directory, and under the node's
+    /// `root`.
     pub(super) fn find(configs: &Path, plugins: &Path, root: &Path) -> Result<Files> {
         let mut files = Files { root: root.into(), ..Files::default() };
         for entry in fs::read_dir(configs).with_context(|| format!("cannot read {}", configs.display()))? {
@@ -66,10 +69,10 @@ impl Files {
         !self.configs.is_empty()
     }
 
-    /// Returns the names by which the previous network's plugins mark their rules and leases.
+    /// Returns the CNI network names under which the previous network's plugins store their rules and address leases.
     pub(super) fn network_names(&self) -> Vec<&str> {
         let named = self.configs.iter().filter_map(|(_, config)| text(config, "/name"));
-        // A name becomes part of a path that is deleted.
+        // Reject unsafe names, because a name becomes part of a path that is deleted.
         let is_valid = |name: &&str| name.starts_with(char::is_alphanumeric) && !name.contains('/');
         named.filter(|name| is_valid(name) && !NETWORK_NAMES.contains(name)).chain(NETWORK_NAMES).collect()
     }
@@ -78,14 +81,14 @@ impl Files {
         self.others.iter().chain(self.configs.iter().map(|(path, _)| path))
     }
 
-    /// Describes each file.
+    /// Returns a description of each file, with its path on the node.
     pub(super) fn objects(&self) -> impl Iterator<Item = String> {
         let on_node = |path: &PathBuf| Path::new("/").join(path.strip_prefix(&self.root).unwrap_or(path));
         self.paths().map(move |path| format!("file {}", on_node(path).display()))
     }
 
-    /// Puts a plugin that refuses new pods at the start of each configuration. Runtimes need the configuration to delete the
-    /// remaining pods completely, with the rules for their host ports.
+    /// Inserts a plugin that rejects new pods at the start of each CNI configuration. The configuration must stay in place,
+    /// because runtimes need it to fully delete the remaining pods, including their host port rules.
     pub(super) fn pause(mut self) -> Result<()> {
         let pause = json!({"type": PLUGIN, "paused": true});
         for (path, config) in &mut self.configs {
@@ -99,7 +102,7 @@ impl Files {
         Ok(())
     }
 
-    /// Deletes all files, the configurations last.
+    /// Deletes all files. The CNI configurations are deleted last.
     pub(super) fn remove(&self) -> Result<()> {
         self.paths().try_for_each(|path| {
             let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };

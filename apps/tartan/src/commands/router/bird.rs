@@ -1,13 +1,14 @@
-//! The text for BIRD 2.
+//! Generates the router configuration for BIRD 2.
 
 use tartan_model::Family;
 
 use super::{Group, MAX_PREFIXES, MULTIHOP, PASSWORD, Router};
 
-/// Times without which BIRD refuses a node for a minute after a failure.
+/// Short retry timers. With its defaults, BIRD rejects a node for a minute after a session failure.
 const TIMES: &str = "error wait time 1, 3; connect retry time 3;";
 
-/// Has BIRD prefer other nodes to one that is about to leave (RFC 8326), as FRR does by itself.
+/// Filter statement that makes BIRD prefer other nodes over one that is shutting down gracefully (RFC 8326). FRR does this by
+/// default.
 const DRAIN: &str = "if (65535, 0) ~ bgp_community then bgp_local_pref = 0;";
 
 pub(super) fn text(router: &Router) -> String {
@@ -24,7 +25,7 @@ pub(super) fn text(router: &Router) -> String {
         let template = format!("tartan_{number}");
         text += &format!("template bgp {template} {{\n{}}}\n", settings(router, group));
         for (name, address) in &group.nodes {
-            // Letters, digits and underscores only.
+            // BIRD protocol names may contain only letters, digits and underscores.
             let protocol = address.to_string().replace(['.', ':'], "_");
             text += &format!(
                 "protocol bgp tartan_{protocol} from {template} {{ description \"{name}\"; neighbor {address} as {}; }}\n",
@@ -36,7 +37,7 @@ pub(super) fn text(router: &Router) -> String {
 }
 
 fn settings(router: &Router, Group { terms, .. }: &Group) -> String {
-    // Without `direct` BIRD takes nodes of its own AS to be several hops away.
+    // Without `direct`, BIRD treats iBGP sessions as multihop.
     let (comment, distance) = match terms.is_multihop {
         true => (format!("  # {MULTIHOP}\n"), format!("multihop {}", terms.ttl_security.unwrap_or(64))),
         false => (String::new(), "direct".into()),

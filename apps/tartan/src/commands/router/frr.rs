@@ -1,10 +1,10 @@
-//! The text for FRR.
+//! Generates the router configuration for FRR.
 
 use tartan_model::{Cidr, Family};
 
 use super::{Group, MAX_PREFIXES, MULTIHOP, PASSWORD, Router};
 
-/// With FRR's own interval of 300 ms, nodes would notice a failure after nearly a second.
+/// BFD profile with a 200 ms interval. With FRR's default of 300 ms, nodes would need nearly a second to detect a failure.
 const BFD: &str = "bfd\n profile tartan\n  transmit-interval 200\n  receive-interval 200\n exit\nexit\n";
 
 pub(super) fn text(router: &Router) -> String {
@@ -34,7 +34,8 @@ fn name(number: u32) -> String {
     format!("tartan-{number}")
 }
 
-/// What nodes may announce, and what they are told: everything else.
+/// Returns the prefix lists for one IP family. The router accepts routes within `ranges` from nodes, and announces all other
+/// routes to them.
 fn prefix_lists(family: Family, ranges: &[Cidr]) -> String {
     let ip = if family == Family::Ipv4 { "ip" } else { "ipv6" };
     let list = |way: &str, number: usize, rule: &str| {
@@ -42,7 +43,7 @@ fn prefix_lists(family: Family, ranges: &[Cidr]) -> String {
     };
     let mut text = String::new();
     for (number, range) in (1..).zip(ranges) {
-        // A single address has no parts.
+        // A host route has no longer prefixes, so it gets no `le` clause.
         let parts =
             if range.length() < family.bits() { format!(" le {}", family.bits()) } else { String::new() };
         text += &list("in", number, &format!("permit {range}{parts}"));
@@ -55,9 +56,9 @@ fn neighbors(group: &str, Group { terms, nodes }: &Group) -> String {
     let mut text = format!(" neighbor {group} peer-group\n");
     let mut set = |setting: &str| text += &format!(" neighbor {group} {setting}\n");
     set(&format!("remote-as {}", terms.node_as));
-    // Else FRR begins BFD again when the session is up, which ends that session once.
+    // Without `update-source`, FRR restarts BFD once the BGP session is up, which resets that session once.
     set(&format!("update-source {}", terms.router));
-    // Otherwise it waits for two minutes after a failure.
+    // By default, FRR waits two minutes before it reconnects after a failure.
     set("timers connect 3");
     if terms.password.is_some() {
         set(&format!("password {PASSWORD}"));

@@ -1,4 +1,4 @@
-//! The agent's configuration file, changed by single lines so that comments and other keys stay.
+//! Edits the agent's configuration file line by line, so that comments and other keys are preserved.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -13,19 +13,19 @@ use crate::client::target::Shared;
 use crate::commands::mesh;
 use crate::input::usage::Usage;
 
-/// The file.
+/// The agent's configuration file, with the contents that it had when it was read.
 pub(super) struct AgentConfig {
     path: PathBuf,
     text: String,
 }
 
-/// The file as it was before a change; None if there was none.
+/// The configuration file before a change, used to undo it. `text` is `None` if the file was missing or empty.
 pub(super) struct Old<'a> {
     path: &'a Path,
     text: Option<&'a str>,
 }
 
-/// The keys that a setup has to know.
+/// The configuration keys that `tartan init` and `tartan join` read.
 #[derive(Debug, Default, Deserialize)]
 pub(super) struct Keys {
     pub(super) store: Option<String>,
@@ -50,7 +50,8 @@ impl AgentConfig {
         &self.path
     }
 
-    /// Sets keys to texts. Returns the file as it was, or None if it says so already.
+    /// Sets keys to string values and writes the file. Returns the previous contents, or `None` if the file already has these
+    /// values.
     pub(super) fn set(&self, keys: &[(&str, &str)]) -> Result<Option<Old<'_>>> {
         let text = keys.iter().fold(self.text.clone(), |text, (key, value)| with_key(&text, key, value));
         if text == self.text {
@@ -61,13 +62,13 @@ impl AgentConfig {
         Ok(Some(Old { path: &self.path, text: (!is_new).then_some(self.text.as_str()) }))
     }
 
-    /// Writes the file as it was when it was read.
+    /// Restores the contents that the file had when it was read.
     pub(super) fn restore(&self) -> Result<()> {
         write(&self.path, &self.text)
     }
 
-    /// Writes the certificate of an authority beside the file; returns its path. One of another cluster stays: if the join fails,
-    /// the agent needs it again.
+    /// Writes etcd's CA certificate next to the configuration file, and returns its path. Never overwrites another cluster's
+    /// certificate, because the agent needs it again if the join fails.
     pub(super) fn write_authority(&self, text: &str) -> Result<PathBuf> {
         let lines = text.as_bytes().chunks(64).map(|line| String::from_utf8_lossy(line) + "\n");
         let pem =
@@ -83,18 +84,19 @@ impl AgentConfig {
         Ok(path)
     }
 
-    /// What the file says.
+    /// Parses the keys that setup needs from the file.
     pub(super) fn keys(&self) -> Result<Keys, Usage> {
         toml::from_str(&self.text)
             .map_err(|error| Usage(format!("{}: {}", self.path.display(), error.message())))
     }
 
-    /// Returns the path of the password by which nodes encrypt.
+    /// Returns the path of the password file for encryption between nodes.
     pub(super) fn password_file(&self) -> Result<PathBuf> {
         Ok(self.keys()?.password_file.unwrap_or_else(|| secret::CLUSTER_PASSWORD.into()))
     }
 
-    /// Makes the password by which nodes encrypt, unless there is one; returns its file then.
+    /// Generates the password for encryption between nodes, unless the file already exists. Returns the file's path if it was
+    /// created.
     pub(super) fn make_password(&self) -> Result<Option<PathBuf>> {
         let file = self.password_file()?;
         if file.exists() {
@@ -104,7 +106,7 @@ impl AgentConfig {
         Ok(Some(file))
     }
 
-    /// The command that joins another machine to the cluster.
+    /// Returns the command that joins another machine to the cluster.
     pub(super) fn join_command(&self) -> Result<String> {
         let keys = self.keys()?;
         let Some(store) = keys.store.filter(|store| !store.starts_with("sqlite:")) else {
@@ -144,14 +146,14 @@ impl Old<'_> {
     }
 }
 
-/// The text between the lines that begin and end a certificate, if there is one only.
+/// Returns the base64 body of a PEM certificate without whitespace, or `None` unless `pem` has exactly one certificate.
 fn certificate(pem: &str) -> Option<String> {
     let (_, rest) = pem.split_once("-----BEGIN CERTIFICATE-----")?;
     let (text, rest) = rest.split_once("-----END CERTIFICATE-----")?;
     (!rest.contains("-----BEGIN")).then(|| text.split_whitespace().collect())
 }
 
-/// Replaces the line of a key, or adds one before the first table.
+/// Returns the TOML text with `key` set to `value`. Replaces the key's line, or adds a line before the first table.
 fn with_key(text: &str, key: &str, value: &str) -> String {
     let line = format!("{key} = {}", toml::Value::from(value));
     let is_it = |line: &&str| line.split_once('=').is_some_and(|(name, _)| name.trim() == key);

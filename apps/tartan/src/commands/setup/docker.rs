@@ -1,4 +1,4 @@
-//! The name servers of Docker's containers, in its `daemon.json`: the node's own is the first of them.
+//! Edits the `dns` list in Docker's `daemon.json`, so that containers query the node's DNS server first.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -9,23 +9,23 @@ use anyhow::{Context, Result};
 use serde_json::{Map, Value, json};
 use tartan_api::docker::DAEMON_CONFIG;
 
-/// Files that name the host's resolvers. The first may name only one on loopback, which containers cannot ask; the second is that
-/// one's own (systemd-resolved(8)).
+/// Files that list the host's DNS resolvers, in the order in which they are tried. The first may list only a loopback stub,
+/// which containers cannot reach. The second lists that stub's upstream servers (systemd-resolved(8)).
 const RESOLVERS: [&str; 2] = ["etc/resolv.conf", "run/systemd/resolve/resolv.conf"];
 
-/// Docker's configuration.
+/// The contents of Docker's `daemon.json`.
 pub(crate) struct DaemonConfig {
     path: PathBuf,
     keys: Map<String, Value>,
-    /// The host's resolvers that containers can ask.
+    /// The host's DNS resolvers, without loopback addresses, which containers cannot reach.
     resolvers: Vec<String>,
 }
 
 impl DaemonConfig {
-    /// Reads it; a missing file is an empty one.
+    /// Reads `daemon.json` under `root`. A missing file is treated as empty.
     ///
     /// # Errors
-    /// When the file cannot be read, or Docker could not either.
+    /// Fails if the file cannot be read or is not a JSON object.
     pub(crate) fn read(root: &Path) -> Result<DaemonConfig> {
         let path = root.join(DAEMON_CONFIG);
         let keys = match fs::read(&path) {
@@ -41,12 +41,13 @@ impl DaemonConfig {
         &self.path
     }
 
-    /// Whether containers ask this server.
+    /// Returns true if `server` is in the `dns` list.
     pub(crate) fn names(&self, server: IpAddr) -> bool {
         self.servers().contains(&server.to_string())
     }
 
-    /// Has containers ask this server first, and then those that they ask now: names outlive an agent that is down.
+    /// Puts `server` first in the `dns` list, followed by the servers that containers use now. These remain as a fallback, so
+    /// that name resolution works while the agent is down.
     pub(crate) fn add(&mut self, server: IpAddr) {
         let others = Some(self.servers()).filter(|servers| !servers.is_empty());
         let others = others.unwrap_or_else(|| self.resolvers.clone());
@@ -54,7 +55,8 @@ impl DaemonConfig {
         self.keys.insert("dns".into(), json!(servers));
     }
 
-    /// Has containers ask this server no more. The others go, too, if they are only the host's: Docker finds those by itself.
+    /// Removes `server` from the `dns` list. Removes the whole list if only the host's resolvers remain, because Docker uses
+    /// those by default.
     pub(crate) fn remove(&mut self, server: IpAddr) {
         let mut servers = self.servers();
         servers.retain(|other| *other != server.to_string());
@@ -65,10 +67,10 @@ impl DaemonConfig {
         }
     }
 
-    /// Writes it; one that says nothing needs no file, unless a link leads to it.
+    /// Writes `daemon.json`. If the configuration is empty, deletes the file instead, unless it is a symlink.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// Fails if the file cannot be written or deleted.
     pub(crate) fn write(&self) -> Result<()> {
         let written = if self.keys.is_empty() && !self.path.is_symlink() {
             fs::remove_file(&self.path)
@@ -78,7 +80,7 @@ impl DaemonConfig {
         written.with_context(|| format!("cannot write {}", self.path.display()))
     }
 
-    /// The line of the file that names the servers.
+    /// Returns the `"dns": [...]` entry as it would appear in the file.
     pub(super) fn dns(&self) -> String {
         format!("\"dns\": {}", json!(self.servers()))
     }
@@ -89,7 +91,8 @@ impl DaemonConfig {
     }
 }
 
-/// Whether the Docker that runs got its name servers by a flag. With the key as well it would not start again.
+/// Returns true if the running dockerd was started with `--dns`. Docker refuses to start if both that flag and the `dns` key
+/// are set.
 pub(super) fn has_flag(root: &Path) -> bool {
     let pid = fs::read_to_string(root.join("run/docker.pid")).unwrap_or_default();
     let words = fs::read(root.join("proc").join(pid.trim()).join("cmdline")).unwrap_or_default();
@@ -134,7 +137,7 @@ mod tests {
         assert_eq!(changed(root.path(), DaemonConfig::add), usual);
         assert!(DaemonConfig::read(root.path()).unwrap().names(SERVER.parse().unwrap()));
         assert_eq!(changed(root.path(), DaemonConfig::remove), Value::Null);
-        // What a person has written stays.
+        // Settings that the user wrote are preserved.
         write(root.path(), DAEMON_CONFIG, r#"{"live-restore": true, "dns": ["198.51.100.1"]}"#);
         let added = json!({"live-restore": true, "dns": [SERVER, "198.51.100.1"]});
         assert_eq!(changed(root.path(), DaemonConfig::add), added);

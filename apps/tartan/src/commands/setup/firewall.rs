@@ -1,4 +1,5 @@
-//! Firewalls that keep packets of other nodes or of containers out, and the commands that let them in.
+//! Detects host firewalls that may drop packets from other nodes or from containers, and suggests commands that allow these
+//! packets.
 
 use std::fs;
 use std::path::Path;
@@ -9,32 +10,32 @@ use tartan_objects::network::{Network, Vxlan};
 
 use super::mesh_join::MESH_PORT;
 
-/// The port of the sleeve and of handshakes unless the configuration names another.
+/// Default UDP port for the sleeve (the userspace tunnel) and for key handshakes. The agent's configuration can change it.
 const SLEEVE_PORT: u16 = 8473;
 
-/// Ports of this node that packets come to.
+/// Ports on this node that the firewall must leave open.
 pub(crate) struct Ports {
-    /// Who sends them.
+    /// The source of the traffic to these ports.
     pub(super) senders: Senders,
-    /// What is spoken there.
+    /// Description of the traffic for warnings, such as "VXLAN" or "DNS".
     pub(super) what: &'static str,
-    /// Their numbers, each behind its protocol: `udp` or `tcp`.
+    /// Pairs of protocol (`udp` or `tcp`) and port number.
     pub(crate) numbers: Vec<(&'static str, u16)>,
-    /// Whether packets of IPsec come, too, which have a protocol of their own and no port.
+    /// True if IPsec ESP must also be allowed. ESP is a separate IP protocol and has no port.
     pub(crate) has_esp: bool,
 }
 
-/// Who sends packets to this node.
+/// The source of incoming traffic.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Senders {
-    /// Other nodes, which also probe it.
+    /// Other nodes, which also send ICMP echo requests as probes.
     Nodes,
-    /// Its containers.
+    /// Containers on this node.
     Containers,
 }
 
 impl Ports {
-    /// Those by which nodes reach each other in a network; without one, those of the usual network.
+    /// Returns the ports that nodes use to reach each other in `network`, or in the default network if it is `None`.
     pub(crate) fn of_nodes(network: Option<&Network>, is_mesh: bool) -> Ports {
         let mut numbers: Vec<(&'static str, u16)> = Vec::new();
         let bgp = network.and_then(|network| network.bgp.as_ref());
@@ -51,7 +52,7 @@ impl Ports {
         let by_agents =
             network.is_some_and(|network| network.paths.iter().any(|path| path.properties().is_userspace));
         let is_encrypted = network.is_some_and(|network| network.encryption != Encryption::Off);
-        // Nodes agree on keys there, and packets take the sleeve where IPsec does not pass.
+        // Nodes exchange keys on this port. It also carries the sleeve tunnel, which is the fallback where IPsec is blocked.
         if is_mesh || is_encrypted || by_agents {
             numbers.push(("udp", SLEEVE_PORT));
         }
@@ -85,7 +86,7 @@ pub(super) fn warnings(root: &Path, Ports { senders, what, numbers, has_esp }: &
         Senders::Containers => format!("{name} may drop packets from containers; allow {what}: {commands}"),
     };
     if reads("etc/ufw/ufw.conf", "ENABLED=yes") {
-        // Its own rules let echo requests in.
+        // ufw's default rules already allow ICMP echo requests.
         let ports = numbers.iter().map(|(protocol, number)| format!("ufw allow {number}/{protocol}"));
         let esp = has_esp.then(|| "ufw allow proto esp from any to any".to_owned());
         return vec![open("ufw", &ports.chain(esp).collect::<Vec<_>>().join(" && "))];
@@ -98,7 +99,7 @@ pub(super) fn warnings(root: &Path, Ports { senders, what, numbers, has_esp }: &
     }
     let chains = dropping_input_chains().unwrap_or_default().into_iter();
     let commands = |chain: &str| {
-        // `icmp` matches packets of IPv4 only, also in tables for both families.
+        // `icmp` matches only IPv4 packets, even in an `inet` table, so IPv6 needs a separate `icmpv6` rule.
         let echo = [("ip6 ", "icmp"), ("ip ", "icmpv6")]
             .into_iter()
             .filter(|(other, _)| *senders == Senders::Nodes && !chain.starts_with(other));
@@ -117,7 +118,7 @@ mod tests {
 
     use super::*;
 
-    /// The ports of a network with this specification.
+    /// Returns the node ports for a ClusterNetwork with this JSON `spec`.
     fn of_nodes(spec: &str, is_mesh: bool) -> Ports {
         let kind = r#""apiVersion": "tartan.dev/v1alpha1", "kind": "ClusterNetwork""#;
         let text = format!(r#"{{{kind}, "metadata": {{"name": "a"}}, "spec": {spec}}}"#);

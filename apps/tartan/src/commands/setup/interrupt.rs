@@ -1,10 +1,10 @@
-//! Holds back the signals by which people end a program, as long as a change may have to be taken back.
+//! Blocks SIGINT and SIGTERM while a configuration change may still need to be reverted.
 
 use anyhow::{Context, Result};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 
-/// While this lives, Ctrl-C does not end the program.
+/// Guard that blocks SIGINT and SIGTERM until it is dropped, so that Ctrl-C does not terminate the program.
 pub(super) struct Interrupts {
     signals: SigSet,
     queue: SignalFd,
@@ -19,7 +19,7 @@ impl Interrupts {
         Ok(Interrupts { signals, queue })
     }
 
-    /// Whether one has come since the last time.
+    /// Returns true if a signal has arrived since the last call.
     pub(super) fn has_come(&self) -> bool {
         self.queue.read_signal().is_ok_and(|signal| signal.is_some())
     }

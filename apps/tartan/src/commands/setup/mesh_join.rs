@@ -13,7 +13,7 @@ use super::{GOSSIP, MACHINES};
 use crate::client::agent::Agent;
 use crate::input::usage::Usage;
 
-/// The default port of gossip.
+/// Default port for gossip between mesh nodes.
 pub(super) const MESH_PORT: u16 = 8474;
 
 /// Returns the list of machines in the argument of `tartan join`, or `None` if the argument names a store.
@@ -36,7 +36,7 @@ pub(super) fn reachable_address(agent: &Agent) -> Result<String> {
             "no machine of the mesh has an address yet that others could reach; for details, run: tartan status"
         );
     };
-    // The port of IPv6 addresses cannot be left out without brackets.
+    // Omit the default port only for IPv4. An IPv6 address is always written as `[ADDRESS]:PORT`.
     let is_default = address.is_ipv4() && address.port() == MESH_PORT;
     Ok(if is_default { address.ip().to_string() } else { address.to_string() })
 }
@@ -45,12 +45,13 @@ pub(super) fn password_hint(file: &Path) -> String {
     format!("Copy the password {} to the same path on the other machine, then run there:", file.display())
 }
 
-/// Fails if this machine has no password yet. Creates the password's folder, so that the file can be copied into it.
+/// Fails if this machine has no password file yet. Before failing, creates the file's directory, so that the user can copy the
+/// password into it.
 pub(super) fn require_password(file: &Path) -> Result<()> {
     if file.try_exists().unwrap_or(true) {
         return Ok(());
     }
-    // If this fails, so does the user's copy, with a message of its own.
+    // Ignore errors. If the directory cannot be created, the user's copy command fails with its own message.
     let _ = file.parent().map(|folder| DirBuilder::new().recursive(true).mode(0o700).create(folder));
     let file = file.display();
     let message = format!(
@@ -59,7 +60,7 @@ pub(super) fn require_password(file: &Path) -> Result<()> {
     Err(Usage(message).into())
 }
 
-/// Explains that a switch to a mesh leaves the networks of the current store behind.
+/// Returns a warning that switching to a mesh abandons the networks and policies in the current store.
 pub(super) fn replacement_warning(networks: &[String], store: &str) -> String {
     format!(
         "the mesh replaces this machine's {store} store, with its policies and its network {}; restart running containers to \

@@ -17,7 +17,7 @@ use crate::input::prompt::Prompt;
 use crate::input::usage::Usage;
 use crate::output::{Output, json, print, print_text};
 
-/// A network, and the commands that make it known to the container runtime of a host.
+/// Result of `tartan network create`: the network, and the commands that add it to Docker and podman on each host.
 #[derive(Serialize)]
 struct Created {
     network: NetworkName,
@@ -76,14 +76,16 @@ pub(crate) fn create(shared: &Shared, name: NetworkName, wanted: &[Cidr], prompt
 
 fn apply(agent: &Agent, object: ClusterNetwork) -> Result<()> {
     agent.ask::<Vec<Applied>>(&Request::Apply { objects: vec![Object::ClusterNetwork(object)] })?;
-    // Docker's next command is refused on a node that does not know the network yet. A node that is down learns it later.
+    // Wait for all nodes, because the user's next step, `docker network create`, fails on a node that does not know the network
+    // yet. A node that is down is not an error: it learns about the network later.
     match agent.wait_for_all() {
         Err(error) if super::is_unsettled(&error) => Ok(()),
         answer => answer,
     }
 }
 
-/// Returns the object of a new network. `is_here` is true if the agent runs on this machine.
+/// Builds the ClusterNetwork object for a new network, from the settings of the network `default`. `is_here` is true if the
+/// agent runs on this machine.
 fn describe(
     name: &NetworkName,
     wanted: &[Cidr],
@@ -116,7 +118,8 @@ fn describe(
         vxlan: Some(Vxlan { vni, ..default.vxlan }),
         ..template.spec.clone()
     };
-    // Only one network can be a segment, and only a segment can use Open vSwitch, which needs its port for itself.
+    // Only one network can be an Ethernet segment, so the new one is routed. It uses the kernel's VXLAN driver, because only a
+    // segment can use Open vSwitch, and it needs another port if Open vSwitch occupies the current one.
     if default.is_segment() {
         spec.attachment = Some(Attachment::Routed);
         let port = match default.vxlan.driver {
@@ -128,7 +131,8 @@ fn describe(
     Ok(ClusterNetwork { metadata: Metadata { name: name.clone() }, spec, ..template.clone() })
 }
 
-/// Returns the default pools in the order in which they are tried, each with the address families of a network.
+/// Returns the candidate pools for a new network, in the order in which they are tried. Each candidate has one range for each
+/// IP family of `network`.
 fn candidates(network: &Network) -> impl Iterator<Item = Vec<Cidr>> {
     (245..=255).chain((100..244).rev()).map(|number: u8| {
         let ranges = [format!("10.{number}.0.0/16"), format!("fd00:10:{number}::/56")];

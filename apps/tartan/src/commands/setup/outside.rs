@@ -1,4 +1,5 @@
-//! Whether containers reach anything outside: this machine needs a way out for their family of addresses.
+//! Checks whether containers can reach external hosts. This requires a default route on this machine for the containers' IP
+//! family.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -7,11 +8,11 @@ use std::os::fd::AsFd;
 use tartan_kernel::Kernel;
 use tartan_model::{Family, Pool};
 
-/// Returns a warning if a new network has no range of a family in which this machine has a default route. Without `pools` it has
-/// the preset's, which is one of IPv4.
+/// Returns a warning if this machine has no default route for any IP family of a new network. If `pools` is `None`, the network
+/// uses the preset's IPv4 range.
 pub(super) fn warning(pools: Option<&[Pool]>) -> Option<String> {
     let netns = File::open("/proc/self/ns/net").ok()?;
-    // If they cannot be read, nothing is known to be wrong.
+    // If the routes cannot be read, do not warn.
     let routes = Kernel::default_routes(netns.as_fd()).ok()?;
     let containers: BTreeSet<Family> = match pools {
         Some(pools) => pools.iter().map(Pool::family).collect(),
@@ -21,7 +22,7 @@ pub(super) fn warning(pools: Option<&[Pool]>) -> Option<String> {
 }
 
 fn without_way_out(containers: &BTreeSet<Family>, routes: &BTreeSet<Family>) -> Option<String> {
-    // Without any default route, the machine itself reaches nothing outside.
+    // Do not warn if there is no default route at all: then the machine itself cannot reach external hosts either.
     let (own, other) = containers.first().zip(routes.first())?;
     containers.is_disjoint(routes).then(|| {
         format!(

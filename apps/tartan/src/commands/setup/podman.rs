@@ -1,4 +1,5 @@
-//! podman from release 4.4 on has plugins instead of CNI: its network `tartan` names ours.
+//! Configures podman. From release 4.4, podman supports netavark plugins instead of CNI, so setup defines a podman network
+//! `tartan` that uses Tartan's plugin.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,19 +10,22 @@ use toml::Table;
 
 use super::runtime;
 
-/// Where podman keeps its networks.
+/// Directory of podman's network definitions, relative to the root.
 pub(crate) const NETWORKS: &str = "etc/containers/networks";
-/// The key of its configuration that names folders of plugins: a program that does not contain it knows none.
+/// The podman configuration key for plugin directories. If the podman binary does not contain this string, it does not support
+/// plugins.
 const KEY: &[u8] = b"netavark_plugin_dirs";
-/// podman's configuration; the last file that has a key decides (containers.conf(5)). Those of the folder come after these.
+/// podman's configuration files. The last file that sets a key wins (containers.conf(5)). The files in [`MORE_CONFIGS`] are
+/// read after these.
 const CONFIGS: [&str; 2] = ["usr/share/containers/containers.conf", "etc/containers/containers.conf"];
 const MORE_CONFIGS: &str = "etc/containers/containers.conf.d";
-/// What podman chose when it first ran, and the program that it prefers to CNI (containers/common,
-/// `libnetwork/network/interface.go`).
+/// File in which podman records the network backend that it chose on its first run. podman prefers netavark to CNI if netavark
+/// is installed (containers/common, `libnetwork/network/interface.go`).
 const CHOSEN: &str = "var/lib/containers/storage/defaultNetworkBackend";
 const NETAVARK: [&str; 2] = ["usr/lib/podman/netavark", "usr/libexec/podman/netavark"];
 
-/// Writes the network that has podman call Tartan. Returns its path, or None if it is there already or podman would not read it.
+/// Writes the podman network definition that uses Tartan's plugin. Returns its path, or `None` if the file already exists or
+/// podman does not support plugins.
 pub(super) fn describe(root: &Path, network: &str, socket: &Path) -> Result<Option<PathBuf>> {
     let path = root.join(NETWORKS).join(FILE);
     if path.exists() || !takes_plugins(root) {
@@ -33,8 +37,8 @@ pub(super) fn describe(root: &Path, network: &str, socket: &Path) -> Result<Opti
     Ok(Some(path))
 }
 
-/// Says how a podman without plugins finds the network, unless it uses CNI already. People have to switch it themselves, because
-/// podman does not find the networks of its previous backend afterwards.
+/// Returns a warning if podman supports no plugins and does not use CNI. The user must switch the backend manually, because
+/// podman then no longer sees the networks of its previous backend.
 pub(super) fn warning(root: &Path) -> Option<String> {
     let has_no_way = !takes_plugins(root) && !uses_cni(root);
     has_no_way.then(|| {
@@ -85,7 +89,7 @@ mod tests {
         let file = root.path().join("etc/containers/networks/tartan.json");
         assert_eq!(describe(), Some(file.clone()));
         assert_eq!(fs::read_to_string(file).unwrap(), network_file("blue", Path::new("/s")));
-        // A person may have changed it.
+        // An existing file is not overwritten, because the user may have edited it.
         assert_eq!(describe(), None);
     }
 

@@ -1,4 +1,4 @@
-//! Ranges of addresses that this machine uses already.
+//! Checks new pools against the address ranges that this machine already uses.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -12,7 +12,8 @@ use crate::input::prompt::Prompt;
 use crate::input::usage::Usage;
 use crate::output::say;
 
-/// Refuses pools that overlap the network of an interface: pods there, or the hosts, would not be reached.
+/// Fails if a pool overlaps the subnet of an interface other than Tartan's. Either the pods or the hosts in that subnet would
+/// be unreachable.
 pub(super) fn check(pools: &[Pool]) -> Result<()> {
     for interface in getifaddrs().context("cannot list this machine's addresses")? {
         let is_ours = ["tartan", "tart6", "tt"].iter().any(|ours| interface.interface_name.starts_with(ours));
@@ -39,10 +40,12 @@ pub(super) fn are_unused(ranges: &[Cidr]) -> bool {
     check(&pools).is_ok() && !routes.iter().any(|route| ranges.iter().any(|range| route.dst.overlaps(range)))
 }
 
-/// Warns of pools that overlap a route of this machine, such as that of a company's VPN, and asks on a terminal.
+/// Warns if a pool overlaps one of this machine's routes, such as a corporate VPN route. On a terminal, also asks for
+/// confirmation.
 pub(super) fn confirm_routes(pools: &[Pool], prompt: Prompt) -> Result<()> {
     let pools: Vec<Cidr> = pools.iter().map(Pool::cidr).collect();
-    // Reading the kernel's state needs rights that a member of the agent's group may not have. The agent warns, too.
+    // Ignore errors: reading the kernel's state needs privileges that a member of the agent's group may lack. The agent also
+    // warns about overlaps.
     let routes = Kernel::read_foreign_routes(&pools).unwrap_or_default();
     let overlap =
         pools.iter().find_map(|pool| Some((pool, routes.iter().find(|route| route.dst.overlaps(pool))?)));

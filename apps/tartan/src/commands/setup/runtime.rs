@@ -1,4 +1,4 @@
-//! The container runtime's network configuration.
+//! Writes the CNI configuration for the container runtime.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,15 +10,15 @@ use crate::args::SetupPlaces;
 use crate::client::target::Shared;
 
 const USUAL: &str = "/etc/cni/net.d";
-/// Where programs of runtimes are.
+/// Directories to search for the runtimes' executables, relative to the root.
 const PROGRAMS: [&str; 4] = ["usr/bin", "usr/sbin", "usr/local/bin", "usr/local/sbin"];
 
-/// The path of a runtime's program, if this machine has it.
+/// Returns the path of a runtime's executable, if it is installed.
 pub(super) fn program(root: &Path, name: &str) -> Option<PathBuf> {
     PROGRAMS.iter().map(|folder| root.join(folder).join(name)).find(|path| path.exists())
 }
 
-/// The runtime's folder of network configurations.
+/// The container runtime's directory of CNI configurations.
 pub(super) struct Runtime {
     folder: PathBuf,
 }
@@ -29,7 +29,8 @@ impl Runtime {
         Ok(Runtime { folder: folder.unwrap_or_else(|| USUAL.into()) })
     }
 
-    /// Writes the configuration that has the runtime call Tartan. Returns its path, or None if there is one already.
+    /// Writes the CNI configuration that makes the runtime call Tartan's plugin. Returns its path, or `None` if the file
+    /// already exists.
     pub(super) fn describe(&self, network: &str, socket: &Path) -> Result<Option<PathBuf>> {
         let path = self.folder.join(FILE);
         if path.exists() {
@@ -41,7 +42,8 @@ impl Runtime {
         Ok(Some(path))
     }
 
-    /// Warns of configurations that Kubernetes' runtimes would take instead: those whose names come first.
+    /// Returns a warning for each CNI configuration whose name sorts before Tartan's, because Kubernetes runtimes use the first
+    /// one.
     pub(super) fn others(&self) -> Vec<String> {
         let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
         let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());

@@ -1,4 +1,4 @@
-//! The data that the page asks for. `apps/tartan/ui/api.js` has the same types.
+//! The data that the `tartan ui` page requests. `apps/tartan/ui/api.js` declares the same types.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -23,15 +23,16 @@ use crate::commands::flows::{
 
 /// The number of connections in the page's table.
 const TABLE_ROWS: usize = 100;
-/// A client is a hub if it calls at least this many workloads, and most of the cluster's.
+/// A client counts as a hub if it connects to at least this many workloads, and to more than half of all workloads.
 const MIN_HUB_SERVERS: usize = 10;
 
 pub(super) struct Data {
     fleet: Fleet,
     services: Mutex<ServiceNames>,
-    /// The latest answer, in which an edge that the user selects is looked up.
+    /// The most recently read flow log, used to look up the edge that the user selects.
     latest: Mutex<Option<Arc<ClusterLog>>>,
-    /// The hubs of the latest answer, which the next query leaves out of the table.
+    /// The hubs (clients that connect to most workloads) in the most recent flow log. The next query can omit them from the
+    /// table.
     hubs: Mutex<BTreeSet<String>>,
 }
 
@@ -41,11 +42,11 @@ pub(super) struct Data {
 pub(super) struct Filters {
     #[serde(flatten)]
     query: FlowQuery,
-    /// The words of the search field.
+    /// The text in the page's search field.
     search: String,
-    /// True to leave the working connections of hubs out of the table.
+    /// True to omit successful connections from hubs (clients that connect to most workloads) from the table.
     without_hubs: bool,
-    /// The selected edge or box. It narrows the table, but not the map.
+    /// The edge or box that the user selected on the map. It filters the table, but not the map.
     selection: Option<Selection>,
 }
 
@@ -56,20 +57,20 @@ struct Selection {
     denied: bool,
 }
 
-/// The kinds of traffic that the map hides by default, as long as they work.
+/// Kinds of routine traffic that the map hides by default, as long as the connections succeed.
 #[derive(Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Routine {
     Dns,
     /// A node connects to its own pod, as the kubelet does.
     Probe,
-    /// The client calls nearly everything, as Prometheus does.
+    /// The client connects to most workloads, as Prometheus does.
     Hub,
 }
 
 #[derive(Serialize)]
 pub(super) struct Traffic {
-    /// All edges of the period.
+    /// All edges (client, server and port) observed in the selected period.
     edges: Vec<PageEdge>,
     /// The newest connections that match the filters.
     flows: Vec<FlowRow>,
@@ -82,7 +83,8 @@ struct PageEdge {
     id: String,
     /// True if the filters select the edge.
     is_match: bool,
-    /// True if it is a workload without a pod or labels, such as a container of `docker run --rm`; for the client and the server.
+    /// For the client and the server: true if the workload has no labels and no longer has a pod, like a container from `docker
+    /// run --rm`.
     is_removed: [bool; 2],
     /// False if staged policies could deny the edge without breaking anything.
     is_needed: bool,
@@ -147,7 +149,7 @@ impl Data {
         let current = has_unlabeled.then(|| CurrentPods::read(&log).ok()).flatten();
         let is_removed =
             |party| is_unlabeled(party) && current.as_ref().is_some_and(|it| it.pods.is_gone(party));
-        // The map hides routine traffic itself, so that it can count it.
+        // Do not filter out DNS and probes here. The map hides routine traffic itself, so that it can show how much is hidden.
         let of_map = FlowQuery { without_dns: false, without_node_probes: false, ..query };
         let page_edge = |(edge, staged): (&Edge, _)| PageEdge {
             id: id_of(edge),
@@ -170,7 +172,8 @@ impl Data {
             Some((log.edges().into_iter().find(|edge| id_of(edge) == choice.id)?, log))
         };
         let latest = lock(&self.latest).clone();
-        // Another tab may have asked for a shorter period since.
+        // The cached log may lack the edge, because another browser tab may have requested a shorter period. Then read the log
+        // again.
         let query = FlowQuery { period_ms: choice.period_ms, with_sums: true, ..FlowQuery::default() };
         let (edge, log) = match latest.and_then(find) {
             Some(found) => found,
@@ -211,7 +214,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns the workloads that call more than half of the others.
+/// Returns the hubs: workloads that connect to more than half of all workloads, and to at least [`MIN_HUB_SERVERS`].
 fn hubs(edges: &[Edge]) -> BTreeSet<String> {
     let (mut all, mut servers) = (BTreeSet::new(), BTreeMap::<String, BTreeSet<String>>::new());
     for edge in edges.iter().filter(|it| [it.source.kind, it.destination.kind] == [PartyKind::Pod; 2]) {

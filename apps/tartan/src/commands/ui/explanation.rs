@@ -1,4 +1,5 @@
-//! Explains an edge of the page's map with today's policies, and finds the smallest policies that would allow a denied one.
+//! Explains an edge of the page's map using the current policies. For a denied edge, also finds the minimal policies that would
+//! allow it.
 
 use anyhow::{Context, Result};
 use serde::Serialize;
@@ -51,8 +52,8 @@ impl EdgeExplanation {
     }
 }
 
-/// Adds a policy at the end that denies the connection, and then at the other if that denies it too. Returns `None` if the
-/// connection stays denied.
+/// Returns the policies that would allow a denied connection: one for the side that denies it (`first`), and one for the other
+/// side if that also denies it. Returns `None` if the connection would still be denied.
 fn allowing(
     pods: &CurrentPods<'_>,
     suggester: &mut Suggester<'_>,

@@ -1,7 +1,8 @@
-//! The page's URLs, and who may use them.
+//! URL routing and access control for the `tartan ui` page.
 //!
-//! The page is at `/?token=TOKEN`, and its files and data are below `/TOKEN/`. A cookie would also be sent to other ports of
-//! this machine. The browser is opened with `/open/TICKET`, which works once, because other users can read its arguments.
+//! The page is at `/?token=TOKEN`, and its files and data are under `/TOKEN/`. The token is not stored in a cookie, because a
+//! cookie would also be sent to other ports on this machine. The browser is opened with the single-use URL `/open/TICKET`,
+//! because other users can read the browser's command line.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -53,7 +54,7 @@ const HEADERS: [(&str, &str); 5] = [
 
 pub(super) struct Site {
     token: String,
-    /// `None` unless a browser is opened.
+    /// Single-use secret in the URL that the browser is opened with. `None` if no browser is opened.
     ticket: Option<String>,
     is_ticket_used: AtomicBool,
     data: Data,
@@ -64,21 +65,21 @@ impl Site {
         Site { token, ticket, is_ticket_used: AtomicBool::new(false), data }
     }
 
-    /// Returns true once for the ticket.
+    /// Returns true if `text` is the ticket and the ticket has not been used yet. Marks the ticket as used.
     fn redeem(&self, text: &str) -> bool {
         self.ticket.as_ref().is_some_and(|ticket| is_secret(text, ticket))
             && !self.is_ticket_used.swap(true, Ordering::Relaxed)
     }
 }
 
-/// Compares in constant time.
+/// Returns true if `text` equals `secret`. The comparison takes constant time.
 fn is_secret(text: &str, secret: &str) -> bool {
     let difference = text.bytes().zip(secret.bytes()).fold(0, |all, (one, other)| all | (one ^ other));
     text.len() == secret.len() && std::hint::black_box(difference) == 0
 }
 
-/// Returns true if a `Host` header names this machine. Any other name may have been made to resolve to it (DNS rebinding). The
-/// port may differ from the one that the server listens on, because `ssh -L` can forward another.
+/// Returns true if a `Host` header is `localhost` or a loopback address. An attacker could make any other name resolve to this
+/// machine (DNS rebinding). The port is not checked, because `ssh -L` can forward a different one.
 fn is_loopback(host: &str) -> bool {
     let name =
         host.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map_or(host, |(name, _)| name);
@@ -86,7 +87,7 @@ fn is_loopback(host: &str) -> bool {
         || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
-/// Returns the path below the token.
+/// Returns the rest of the path after the `/TOKEN/` prefix.
 fn below_token(path: &str) -> &str {
     path.splitn(3, '/').nth(2).unwrap_or_default()
 }

@@ -1,4 +1,5 @@
-//! The agent of this node: asked to leave if it answers; kept from starting while things go.
+//! Stops this node's agent for `tartan uninstall`. Asks a running agent to leave the cluster, and holds its locks so that it
+//! cannot restart during the removal.
 
 use std::fs::{self, File};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -20,35 +21,35 @@ use tartan_api::verb::{AgentState, EndpointRow, LeaveResult, Uninstalled};
 use super::{in_the_way, places::Places};
 use crate::client;
 
-/// How long an agent that has left may take to end.
+/// How long to wait for the agent to exit after it has left the cluster.
 const END: Duration = Duration::from_secs(10);
-/// How long an agent that was killed may still hold its locks: until the last of its threads is gone.
+/// How long a killed agent may still hold its locks. The kernel releases them only when its last thread has exited.
 const DYING: Duration = Duration::from_secs(1);
-/// How long to wait before the locks are tried again.
+/// Delay between attempts to take the locks of an agent that does not answer.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How often it is looked at.
+/// Interval between checks whether the agent has exited.
 const LOOK: Duration = Duration::from_millis(10);
-/// The name by which an agent locks its network namespace, in the abstract socket space.
+/// Name of the abstract Unix socket that an agent binds to lock its network namespace.
 const NAMESPACE: &[u8] = b"tartand";
 
-/// What there is of an agent.
+/// The state of this node's agent.
 pub(crate) enum Agent {
-    /// It answers, and has these pods.
+    /// The agent is running and answers requests. Holds the names of its pods.
     Answers(Vec<String>),
-    /// It runs, and does not answer.
+    /// The agent is running but does not answer. Holds a description of the lock that it has taken.
     Silent(String),
-    /// None runs.
+    /// No agent is running.
     Dead,
 }
 
-/// As long as this lives no agent starts on this node.
+/// The agent's locks. While this value exists, no agent can start on this node.
 pub(crate) struct Lock {
     _state: Option<Flock<File>>,
     _namespace: Option<OwnedFd>,
 }
 
 impl Lock {
-    /// What an agent takes when it starts; says what is taken already.
+    /// Takes the locks that an agent takes at startup. If another process holds one, the inner error describes that lock.
     fn take(places: &Places) -> Result<Result<Lock, String>> {
         let path = places.lock();
         let state = match File::options().write(true).open(&path) {
@@ -56,7 +57,7 @@ impl Lock {
                 Ok(lock) => Some(lock),
                 Err(_) => return Ok(Err(path.display().to_string())),
             },
-            // Without a state folder there is none to lock.
+            // If the lock file cannot be opened, for example because the state directory is gone, there is nothing to lock.
             Err(_) => None,
         };
         let name = UnixAddr::new_abstract(NAMESPACE)?;
@@ -66,7 +67,7 @@ impl Lock {
             return Ok(Ok(Lock { _state: state, _namespace: Some(own) }));
         }
         match listener(&name) {
-            // Anybody can take the name: one that is not of our user keeps nobody from anything.
+            // Any user can bind an abstract socket name. A holder that runs as another user is not an agent, so ignore it.
             Ok(holder) if holder.uid() != geteuid().as_raw() => {
                 Ok(Ok(Lock { _state: state, _namespace: None }))
             }
@@ -76,27 +77,28 @@ impl Lock {
 }
 
 fn open() -> nix::Result<OwnedFd> {
-    // Nobody accepts at the lock's name: a question that finds the queue full must not wait.
+    // The holder of the lock socket never accepts connections, so `connect` must not block when the backlog is full.
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     socket(AddressFamily::Unix, SockType::Stream, flags, None)
 }
 
-/// The process that listens under a name.
+/// Returns the credentials of the process that listens on a Unix socket.
 fn listener(name: &UnixAddr) -> nix::Result<UnixCredentials> {
     let asking = open()?;
     connect(asking.as_raw_fd(), name)?;
     getsockopt(&asking, PeerCredentials)
 }
 
-/// Whether a process has the same root folder as this one, unlike those of a container or a chroot. One outside of our PID
-/// namespace has the number 0 (net/core/sock.c, cred_to_ucred), which is not in /proc.
+/// Returns true if a process has the same root directory as this one, which is not the case in a container or a chroot. A
+/// process outside this PID namespace has PID 0 (net/core/sock.c, cred_to_ucred), which is not in /proc, so the result is
+/// false.
 fn shares_root(pid: i32) -> bool {
     let root = |path: &str| fs::metadata(path).map(|folder| (folder.dev(), folder.ino())).ok();
     root(&format!("/proc/{pid}/root")).is_some_and(|theirs| Some(theirs) == root("/"))
 }
 
 impl Agent {
-    /// What there is; with the lock if there is none.
+    /// Determines the agent's state. If no agent is running, also takes and returns its locks.
     pub(crate) fn look(places: &Places) -> Result<(Agent, Option<Lock>)> {
         let until = Instant::now() + DYING;
         loop {
@@ -118,11 +120,12 @@ impl Agent {
         }
     }
 
-    /// Whether an agent runs that another installation started: in a container, or outside of the chroot that we are in.
+    /// Returns true if the running agent belongs to another installation: it runs in a container, or outside this process's
+    /// chroot.
     pub(crate) fn is_of_others(places: &Places) -> bool {
         let names = [UnixAddr::new(places.socket().as_path()), UnixAddr::new_abstract(NAMESPACE)];
         let holders = names.into_iter().flatten().filter_map(|name| listener(&name).ok());
-        // Any user may take the lock's name.
+        // Ignore processes of other users, because any user can bind the abstract socket name.
         holders.filter(|holder| holder.uid() == geteuid().as_raw()).any(|holder| !shares_root(holder.pid()))
     }
 
@@ -141,10 +144,10 @@ impl Agent {
         }
     }
 
-    /// Nothing is begun while one runs that cannot be asked.
+    /// Checks that the agent either answers or is not running. The uninstall must not start otherwise.
     ///
     /// # Errors
-    /// When there is one.
+    /// Fails if an agent is running but does not answer.
     pub(crate) fn must_answer(&self, places: &Places) -> Result<()> {
         match self {
             Agent::Answers(_) | Agent::Dead => Ok(()),
@@ -156,18 +159,19 @@ impl Agent {
         }
     }
 
-    /// Has it make no more networks in Docker: it would replace one whose subnets were not the cluster's.
+    /// Tells the agent to stop creating Docker networks. Otherwise, when uninstall removes a network whose subnets differ from
+    /// the cluster's, the agent would create a replacement.
     pub(crate) fn stop_making_networks(&self, places: &Places) {
         if matches!(self, Agent::Answers(_)) {
-            // An agent of an earlier release does not know the request.
+            // Ignore errors, because older agents do not support this request.
             let _ = client::agent::Agent::Socket(places.socket()).ask::<()>(&Request::StopMakingNetworks);
         }
     }
 
-    /// Has it leave and end; gives the lock.
+    /// Asks a running agent to leave the cluster, waits until it exits, and returns its locks.
     ///
     /// # Errors
-    /// When it goes on running.
+    /// Fails if the agent rejects the request, or if an agent still holds the locks after the timeout.
     pub(crate) fn end(&self, places: &Places, lock: Option<Lock>, outcome: &mut Uninstalled) -> Result<Lock> {
         if let Some(lock) = lock {
             return Ok(lock);

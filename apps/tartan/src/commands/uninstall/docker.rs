@@ -1,4 +1,4 @@
-//! What Docker has of Tartan: its networks, and the node's name server in Docker's configuration.
+//! Removes Tartan from Docker: the networks that use Tartan's driver, and the node's DNS server in `daemon.json`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,20 +11,21 @@ use tartan_containers::Engine;
 use super::places::Places;
 use crate::commands::setup::docker::DaemonConfig;
 
-/// `filters={"driver":["tartan"]}`
+/// Docker API path that lists Tartan's networks. The query is the URL-encoded `filters={"driver":["tartan"]}`.
 const NETWORKS: &str = "/networks?filters=%7B%22driver%22%3A%5B%22tartan%22%5D%7D";
-/// How long Docker may take to answer, and to remove a network: it asks the agent about each of its addresses.
+/// Timeouts for listing Docker's networks and for removing one. Removal is slower, because Docker calls the agent for each of
+/// the network's addresses.
 const ANSWER: Duration = Duration::from_secs(2);
 const REMOVAL: Duration = Duration::from_secs(20);
 
-/// A network that is of no use without an agent.
+/// A Docker network that uses Tartan's driver, and so cannot work without the agent.
 #[derive(Debug, PartialEq, Eq)]
 struct Network {
     id: String,
     name: String,
 }
 
-/// What there is, for a person.
+/// Returns a human-readable description of each item to remove from Docker.
 pub(crate) fn find(places: &Places) -> Vec<String> {
     let networks = engine(places).map(|engine| networks(&engine)).unwrap_or_default();
     let networks = networks.into_iter().map(|network| format!("Docker's network {}", network.name));
@@ -33,7 +34,8 @@ pub(crate) fn find(places: &Places) -> Vec<String> {
     networks.chain(entry).collect()
 }
 
-/// Removes the networks, as long as there is an agent that Docker can ask.
+/// Removes Tartan's Docker networks. Must be called while the agent still runs, because Docker calls the agent during the
+/// removal.
 pub(crate) fn remove_networks(places: &Places, outcome: &mut Uninstalled) {
     let Some(engine) = engine(places) else { return };
     for Network { id, name } in networks(&engine) {
@@ -48,7 +50,7 @@ pub(crate) fn remove_networks(places: &Places, outcome: &mut Uninstalled) {
     }
 }
 
-/// Takes the name server out of Docker's configuration.
+/// Removes the node's DNS server from Docker's `daemon.json`.
 pub(crate) fn remove_name_server(places: &Places, outcome: &mut Uninstalled) {
     let Some(mut config) = places.machine.as_deref().and_then(config) else { return };
     NAME_SERVERS.into_iter().for_each(|server| config.remove(server));
@@ -59,14 +61,14 @@ pub(crate) fn remove_name_server(places: &Places, outcome: &mut Uninstalled) {
     }
 }
 
-/// The Docker that runs. Without its pid file it does not, and systemd would start it for whoever connects to its socket
-/// (systemd.socket(5)).
+/// Returns a client for Docker if it is running. Checks the PID file first, because connecting to the socket would make systemd
+/// start Docker (systemd.socket(5)).
 fn engine(places: &Places) -> Option<Engine> {
     let socket = places.docker.as_deref().filter(|socket| socket.with_extension("pid").exists())?;
     Some(Engine::new(socket))
 }
 
-/// The networks of Tartan's driver, whoever made them; none if Docker does not answer.
+/// Returns all networks that use Tartan's driver, including those that users created. Returns none if Docker does not answer.
 fn networks(engine: &Engine) -> Vec<Network> {
     engine.get(NETWORKS, ANSWER).map(|listed| read(&listed)).unwrap_or_default()
 }
@@ -79,7 +81,7 @@ fn read(listed: &Value) -> Vec<Network> {
     listed.as_array().into_iter().flatten().filter_map(network).collect()
 }
 
-/// Docker's configuration, if it names a server of ours.
+/// Returns Docker's configuration if it lists one of Tartan's DNS servers.
 fn config(root: &Path) -> Option<DaemonConfig> {
     let config = DaemonConfig::read(root).ok()?;
     NAME_SERVERS.into_iter().any(|server| config.names(server)).then_some(config)

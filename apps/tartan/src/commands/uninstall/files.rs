@@ -1,4 +1,5 @@
-//! Files of ours: known by their names in our own folders, and the runtime's configuration that calls our plugin.
+//! Finds and removes Tartan's files: files with known names in Tartan's directories, and runtime configurations that use
+//! Tartan's plugin.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -17,13 +18,14 @@ use tartan_rpc::DelQueue;
 use super::places::Places;
 use super::store;
 
-/// Where the Debian package has it. It stays there, and links to it, as the programs do.
+/// Path of the CNI plugin in the Debian package. Uninstall keeps this file and symlinks to it, like the package's other
+/// executables.
 const PACKAGED: &str = "/usr/lib/cni/tartan-cni";
-/// The longest file of the runtime's configuration that is looked at.
+/// Maximum size in bytes of a runtime configuration file to inspect.
 const MAX_CONFIG: u64 = 1 << 20;
-/// How often a folder is emptied that others write to.
+/// Maximum number of attempts to remove a directory that other processes are still writing to.
 const TRIES: usize = 10;
-/// What the agent keeps in its state folder, beside databases.
+/// Files in the agent's state directory, other than databases.
 const STATE: [&str; 30] = [
     "docker-resolvers",
     "docker-resolvers.new",
@@ -56,15 +58,15 @@ const STATE: [&str; 30] = [
     "flows.json",
     "flows.json.new",
 ];
-/// Its databases: the records of its pods, and its part of a mesh.
+/// The agent's databases: the records of its pods, and its copy of the mesh's state.
 const RECORDS: [&str; 2] = ["records.db", "mesh.db"];
-/// What it keeps in its run folder, beside sockets.
+/// Files in the agent's run directory, other than sockets.
 const RUN: [&str; 8] =
     ["mesh", "mesh.new", "unsaved", "unsaved.new", "forwarding", "forwarding.new", "swept", "swept.new"];
-/// What SQLite and the store's watchers keep beside a database.
+/// Suffixes of a database's files: the database itself, SQLite's auxiliary files, and the file that the store's watchers use.
 const BESIDE: [&str; 4] = ["", "-wal", "-shm", ".watch"];
 
-/// What there is of ours, and what stays and why.
+/// Tartan's files on this node: those to remove (`ours`), and those to keep, each with the reason (`kept`).
 pub(crate) struct Files {
     pub(crate) ours: Vec<PathBuf>,
     pub(crate) kept: Vec<String>,
@@ -87,20 +89,21 @@ impl Files {
         files
     }
 
-    /// Only the configuration that calls the plugin, and the plugin.
+    /// Returns only the files that the container runtime uses: the plugin, and the configurations that call it.
     pub(crate) fn of_runtime(&self, places: &Places) -> Vec<PathBuf> {
         let dirs = [places.cni_config.clone(), places.cni_plugins.clone()].into_iter();
         let dirs: Vec<PathBuf> = dirs.chain(places.podman_networks()).collect();
         self.ours.iter().filter(|path| dirs.iter().any(|dir| path.starts_with(dir))).cloned().collect()
     }
 
-    /// What tells the next try what there is to do stays.
+    /// Excludes the saved sysctl values and the node's ID from removal, because the next attempt needs them.
     pub(crate) fn keep_memory(&mut self, places: &Places) {
         let memory = [places.saved_settings(), places.id()];
         self.ours.retain(|path| !memory.contains(path));
     }
 
-    /// The cluster's own database goes with the last node, if it is in this node's folder.
+    /// Marks the cluster's SQLite store for removal if it is in this node's state directory and no other node uses it.
+    /// Otherwise records why it is kept.
     fn take_database(&mut self, places: &Places) {
         let Some(path) = places.database().filter(|path| is_there(path)) else { return };
         let mut keep = |why: &str| self.kept.push(format!("{}: {why}", path.display()));
@@ -128,8 +131,8 @@ fn database(path: &Path) -> Vec<PathBuf> {
     BESIDE.iter().map(beside).filter(|path| is_there(path)).collect()
 }
 
-/// The agent's sockets by their names, for others may have theirs in the same folder; and the folders that they are made in,
-/// if an agent was stopped while it did that.
+/// Returns the agent's sockets. They are matched by name, because other programs may have sockets in the same directory. Also
+/// returns the temporary directories that remain if an agent was stopped while it created a socket.
 fn sockets(places: &Places) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let of_docker = places.run.join(docker::SOCKET);
@@ -141,14 +144,14 @@ fn sockets(places: &Places) -> Vec<PathBuf> {
     found
 }
 
-/// Where the agent makes a socket before it gives it its name.
+/// Returns the temporary directory in which the agent creates a socket before moving it to its final path.
 fn made_in(socket: &Path) -> Option<PathBuf> {
     let mut name = OsString::from(".");
     name.push(socket.file_name()?);
     Some(socket.with_file_name(name))
 }
 
-/// Configurations that call our plugin, the plugin, and its copy that serves as `loopback`.
+/// Returns the runtime configurations that call Tartan's plugin, the plugin itself, and its copy named `loopback`.
 fn of_runtime(places: &Places) -> Vec<PathBuf> {
     let folders = [places.cni_config.clone()].into_iter().chain(places.podman_networks());
     let entries = folders.flat_map(fs::read_dir).flatten().flatten();
@@ -165,10 +168,10 @@ fn of_runtime(places: &Places) -> Vec<PathBuf> {
     found
 }
 
-/// Puts the plugin itself in the place of the package's link to it, which goes with the package.
+/// Replaces the symlink to the package's plugin with a copy of the plugin, so that it still works after the package is removed.
 ///
 /// # Errors
-/// When it cannot be read or written.
+/// Fails if the plugin cannot be read or written.
 pub(crate) fn keep_plugin(places: &Places) -> Result<()> {
     let path = places.cni_plugins.join(PLUGIN);
     if !fs::read_link(&path).is_ok_and(|to| to == Path::new(PACKAGED)) {
@@ -198,7 +201,7 @@ fn calls_us(path: &Path) -> bool {
         || plugins.is_some_and(|plugins| plugins.iter().any(is_ours))
 }
 
-/// Removes these; what is gone already is no failure.
+/// Removes files and directories, and records the results in `outcome`. A path that no longer exists is not a failure.
 pub(crate) fn remove_all(paths: &[PathBuf], outcome: &mut Uninstalled) {
     for path in paths {
         let is_folder = path.symlink_metadata().is_ok_and(|file| file.is_dir());
@@ -211,7 +214,8 @@ pub(crate) fn remove_all(paths: &[PathBuf], outcome: &mut Uninstalled) {
     }
 }
 
-/// Removes a folder with all in it. Plugins that still run may write to that of the DELs meanwhile, each of them once.
+/// Removes a directory recursively, with retries. Each plugin process that is still running may add one file to the DEL queue
+/// directory during the removal.
 fn remove_tree(path: &Path) -> io::Result<()> {
     for _ in 1..TRIES {
         match fs::remove_dir_all(path) {
@@ -222,9 +226,9 @@ fn remove_tree(path: &Path) -> io::Result<()> {
     fs::remove_dir_all(path)
 }
 
-/// Removes our folders if nothing is left in them.
+/// Removes Tartan's directories if they are empty.
 pub(crate) fn remove_folders(places: &Places, outcome: &mut Uninstalled) {
-    // podman makes it again when it needs it.
+    // podman recreates its networks directory when it needs it.
     places.podman_networks().into_iter().for_each(|folder| drop(fs::remove_dir(folder)));
     for folder in [&places.run, &places.state] {
         match fs::remove_dir(folder) {
@@ -238,8 +242,8 @@ pub(crate) fn remove_folders(places: &Places, outcome: &mut Uninstalled) {
     }
 }
 
-/// Why a folder may stay that cannot be removed. In a container it is a mount point: rmdir(2) refuses that with EBUSY, or with
-/// EROFS where the container cannot write its root file system.
+/// Returns the reason to keep a directory that could not be removed, or `None` if the error is a real failure. In a container,
+/// the directory is a mount point: rmdir(2) fails with EBUSY, or with EROFS if the root file system is read-only.
 fn reason_to_stay(folder: &Path, refused: ErrorKind) -> Option<&'static str> {
     let is_used = || fs::read_dir(folder).is_ok_and(|mut entries| entries.next().is_some());
     match refused {

@@ -2,7 +2,8 @@
 
 use super::{Graph, Kind};
 
-/// Returns a box for each group, a frame for each namespace, and an arrow from each client to each server.
+/// Renders the graph as DOT: a box for each group, a frame for each namespace, and an arrow from each client to each server
+/// that it may reach.
 pub(crate) fn dot(graph: &Graph<'_>) -> String {
     let mut text = String::from("digraph policies {\n  graph [rankdir=LR, fontname=sans, labeljust=l];\n");
     text += "  node [shape=box, fontname=sans, fontsize=12];\n  edge [fontname=sans, fontsize=10];\n";
@@ -27,7 +28,7 @@ pub(crate) fn dot(graph: &Graph<'_>) -> String {
     text + &format!("  label=< {} >;\n}}\n", legend.join("    "))
 }
 
-/// Quotes a text. In DOT, `\n` ends a line.
+/// Quotes and escapes a string for DOT, where `\n` is a line break.
 fn quoted(text: &str) -> String {
     format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"))
 }

@@ -1,6 +1,7 @@
 //! Draws the graph as an SVG matrix, with a row for each client and a column for each server.
 //!
-//! Rules for DNS and monitoring connect almost every pair of groups. Arrows for those would cover the rest, but cells never overlap.
+//! Rules for DNS and monitoring connect almost every pair of groups. In a diagram with arrows, these connections would hide all
+//! others. The cells of a matrix never overlap.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +27,7 @@ const TOP: usize = 80 + 2 * ROW;
 const MIN_WIDTH: usize = 740;
 const HEADING_COLOR: &str = "#f6f8fa";
 
-/// A graph that fits into a picture.
+/// The layout of a policy graph as a matrix of rows and columns.
 pub(crate) struct Matrix<'a> {
     graph: &'a Graph<'a>,
     rows: Vec<Track<'a>>,
@@ -47,7 +48,7 @@ struct Track<'a> {
 type Area = (usize, usize, usize, usize);
 
 impl<'a> Matrix<'a> {
-    /// Places the rows and columns.
+    /// Computes the positions and sizes of the rows and columns.
     ///
     /// # Errors
     /// Fails if there are too many groups.
@@ -83,7 +84,7 @@ impl<'a> Matrix<'a> {
         Ok(Matrix { graph, rows, columns, headings })
     }
 
-    /// Returns the picture.
+    /// Renders the matrix as an SVG document.
     pub(crate) fn svg(&self, title: &str) -> String {
         let end = |tracks: &[Track<'_>]| tracks.last().map_or(TOP, |last| last.start + last.size);
         let (right, bottom) = (end(&self.columns), end(&self.rows));
@@ -133,7 +134,7 @@ impl<'a> Matrix<'a> {
         svg
     }
 
-    /// Draws the names, and a frame around each section.
+    /// Draws the row and column headings, and a frame around each section.
     fn headings(&self, right: usize, bottom: usize) -> String {
         let (sections, names) = self.headings;
         let heading = |area, text: &str, tooltip: &str| {
@@ -185,7 +186,8 @@ impl<'a> Matrix<'a> {
         (svg, y + 2 * ROW + MARGIN)
     }
 
-    /// Clients that share one rule are merged into a row if they are many. Such a client may have a second row.
+    /// Returns the legend text for an empty cell. It does not always mean "denied": many clients that share a rule are merged
+    /// into one row, and such a client may also have a second row that allows the connection.
     fn meaning_of_empty(&self) -> &'static str {
         let overlaps = |tracks: &[Track<'_>]| {
             let mut seen = BTreeSet::new();
@@ -225,7 +227,7 @@ fn section_spans<'a>(tracks: &'a [Track<'a>]) -> impl Iterator<Item = (&'a str, 
     })
 }
 
-/// Returns the short form of an access. ICMP is named only where nothing else is allowed.
+/// Returns the shortened lines of text for a cell. ICMP is listed only if nothing else is allowed.
 fn cell_lines(access: &Access<'_>) -> Vec<String> {
     let mut lines: Vec<String> =
         access.lines().into_iter().filter(|line| !line.starts_with("icmp")).collect();
@@ -245,7 +247,8 @@ fn cell_lines(access: &Access<'_>) -> Vec<String> {
         .collect()
 }
 
-/// Rewrites a protocol's ports that lack only single ports: `tcp 1-21,23-65535` becomes `tcp not 22`.
+/// Rewrites a port list that omits only individual ports: `tcp 1-21,23-65535` becomes `tcp not 22`. Returns `None` for other
+/// lists.
 fn as_exceptions(line: &str) -> Option<String> {
     let (protocol, ranges) = line.split_once(" 1-")?;
     let gap = |gap: &str| {

@@ -1,4 +1,4 @@
-//! Every command and object in the documentation and in our own help is parsed as if somebody had typed it.
+//! Tests that every command and object in the documentation and in the help texts can be parsed.
 
 use clap::error::ErrorKind;
 use clap::{Command, CommandFactory};
@@ -8,7 +8,7 @@ use crate::args::Cli;
 use crate::client::kubectl::Kubectl;
 use crate::input::manifest::{self, Reading};
 
-/// Returns the calls of `tartan` and of `kubectl tartan` in lines of shell.
+/// Returns the `tartan` and `kubectl tartan` commands in a shell script, each as a list of words.
 fn our_calls(text: &str) -> Vec<Vec<String>> {
     let is_ours = |words: &Vec<String>| words.get(1).is_some_and(|word| word == "tartan");
     calls("tartan", text).into_iter().chain(calls("kubectl", text).into_iter().filter(is_ours)).collect()
@@ -44,14 +44,14 @@ fn commands_in_blocks_are_right() {
     assert!(count > 50, "only {count} commands were found");
 }
 
-/// They may leave out what they do not speak of, and have placeholders in capitals.
+/// Commands in running text may omit required arguments, and may have upper-case placeholders.
 #[test]
 fn commands_in_sentences_are_right() {
     let is_placeholder =
         |word: &String| word.starts_with(|c: char| c == '[' || c.is_ascii_uppercase()) || word.contains('…');
     let mut count = 0;
     for (path, text) in pages() {
-        // The spans of code are every second part of a text without blocks.
+        // Drop the fenced blocks. In the remaining text, every second part between backticks is inline code.
         let blocks = text.split("```").step_by(2).collect::<String>();
         for span in blocks
             .split('`')
@@ -62,7 +62,7 @@ fn commands_in_sentences_are_right() {
             for words in our_calls(span) {
                 let known = words.iter().position(is_placeholder).unwrap_or(words.len());
                 let mut words: Vec<String> = words.into_iter().take(known).collect();
-                // A flag whose value was a placeholder.
+                // Drop a trailing flag whose value was a placeholder.
                 while words.last().is_some_and(|word| word.starts_with('-') && word != "--") {
                     words.pop();
                 }
@@ -97,7 +97,7 @@ fn objects_are_right() {
     assert!(count > 2, "only {count} objects were found");
 }
 
-/// What a part of an object stands below, where a page shows no more of it.
+/// Header to prepend when a page shows only a fragment of an object.
 const NETWORK: &str = "apiVersion: tartan.dev/v1alpha1\nkind: ClusterNetwork\nmetadata: {name: default}\n";
 const POLICY: &str =
     "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: a}\nspec:\n  podSelector: {}\n";
@@ -109,7 +109,7 @@ fn parts_of_objects_are_right() {
         let head = match block.text.split([':', ' ']).find(|word| !word.is_empty()) {
             Some("spec") => NETWORK,
             Some("egress" | "ingress") => POLICY,
-            // Services of compose, alerts of Prometheus and lists for `tartan policy test` have tests of their own.
+            // Compose services, Prometheus alerts and lists for `tartan policy test` have their own tests.
             Some("services" | "groups" | "-") => continue,
             other => panic!("{}: no test reads a block that begins with {other:?}", block.place),
         };

@@ -4,7 +4,7 @@ use clap::{Command, CommandFactory};
 
 use crate::args::Cli;
 
-/// The width of the column of commands. A longer name gets a line of its own.
+/// Width of the column of command names. A longer name gets its own line.
 const NAME_WIDTH: usize = 12;
 const GROUPS: [(&str, &[&str]); 5] = [
     (
@@ -68,7 +68,8 @@ mod tests {
         insta::assert_snapshot!(help);
     }
 
-    /// clap wraps each line by itself. A comment that it wraps looks like a command, and a paragraph is wrapped twice.
+    /// clap wraps each line of the help separately. The wrapped rest of a long shell comment would look like a command, and a
+    /// paragraph with manual line breaks would be wrapped twice.
     #[test]
     fn comments_of_examples_fit_and_paragraphs_are_not_wrapped_by_hand() {
         for command in all_commands(&command()) {

@@ -1,4 +1,4 @@
-//! The Tartan command line: asks the node's agent and shows its answer.
+//! The Tartan command line tool: sends requests to the node's agent and prints the responses.
 
 mod args;
 mod client;
@@ -22,11 +22,11 @@ use output::say;
 use tartan_api::rpc::Failure;
 use tartan_rpc::RpcError;
 
-/// Follows errors of `kubectl tartan` where it has no cluster to ask.
+/// Note printed after an error if `kubectl tartan` found no cluster to connect to.
 const NO_CLUSTER: &str =
     "the command ran against this machine, because kubectl is missing or has no current context";
 
-/// Runs the program with the arguments and the environment of this process. `commit` is the one it was built from.
+/// Runs the program with the arguments and the environment of this process. `commit` is the Git commit that it was built from.
 pub fn main(commit: &str) -> ExitCode {
     let (cli, note) = read(tartan_api::version_with_commit(commit).leak());
     output::terminal::Terminal::detect(cli.shared.output == output::Output::Wide);
@@ -39,8 +39,10 @@ pub fn main(commit: &str) -> ExitCode {
     })
 }
 
-/// Reads what was typed, and returns what has to follow errors. kubectl finds the program as a plugin: then it asks the agents of a
-/// cluster, unless an agent's socket is named or kubectl knows no cluster.
+/// Parses the command line. Also returns a note to print after any error.
+///
+/// When run as a kubectl plugin, the program queries the agents of a cluster, unless the user names an agent's socket or
+/// kubectl has no current context.
 fn read(version: &'static str) -> (Cli, Option<&'static str>) {
     let command = help::command().version(version);
     let called = std::env::args_os().next().unwrap_or_default();
@@ -54,7 +56,7 @@ fn read(version: &'static str) -> (Cli, Option<&'static str>) {
     if cli.shared.names_socket() {
         return (cli, None);
     }
-    // A node that is named is one of a cluster.
+    // With `--node`, assume a cluster even if kubectl reports no context.
     if cli.shared.node.is_none() && !cluster.is_known() {
         return (cli, Some(NO_CLUSTER));
     }
@@ -62,7 +64,8 @@ fn read(version: &'static str) -> (Cli, Option<&'static str>) {
     (cli, None)
 }
 
-/// 1: the answer is no. 2: the input is wrong. 3: the agent or the store cannot be reached.
+/// Returns the exit code for an error: 1 for a negative result or another failure, 2 for invalid input, and 3 if the agent or
+/// the store is unreachable.
 fn exit_code(error: &anyhow::Error) -> u8 {
     if let Some(failure) = error.downcast_ref::<Failure>() {
         return failure.code.exit_code();

@@ -1,4 +1,4 @@
-//! Showing an answer.
+//! Output formats, and functions that write to standard output and standard error.
 
 pub(crate) mod table;
 pub(crate) mod terminal;
@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use crate::output::terminal::escape_sequence;
 
-/// Forms of an answer.
+/// Output format of a command.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Output {
     /// Human-readable; on a terminal, only the columns that fit
@@ -27,18 +27,18 @@ pub(crate) enum Output {
     Yaml,
 }
 
-/// Pretty JSON with a line end.
+/// Returns the value as pretty-printed JSON with a trailing newline.
 pub(crate) fn json(value: &impl Serialize) -> Result<String> {
     Ok(serde_json::to_string_pretty(value).context("cannot write the output as JSON")? + "\n")
 }
 
-/// Writes to standard output. A reader that has seen enough, as in `| head -1`, is no error.
+/// Writes to standard output. A closed pipe, as with `| head -1`, is not an error.
 pub(crate) fn print(text: &str) -> Result<()> {
     offer(text)?;
     Ok(())
 }
 
-/// Writes to standard output as [`print`] does, and returns whether anybody still reads it.
+/// Writes to standard output as [`print`] does. Returns false if the reader has closed the pipe.
 pub(crate) fn offer(text: &str) -> Result<bool> {
     let mut output = io::stdout().lock();
     match output.write_all(text.as_bytes()).and_then(|()| output.flush()) {
@@ -47,12 +47,13 @@ pub(crate) fn offer(text: &str) -> Result<bool> {
     }
 }
 
-/// Writes an answer for people to standard output.
+/// Writes human-readable text to standard output. Color marks become escape sequences, and other control characters become
+/// spaces.
 pub(crate) fn print_text(text: &str) -> Result<()> {
     offer_text(text).map(drop)
 }
 
-/// Writes as [`print_text`] does, and returns whether anybody still reads it.
+/// Writes as [`print_text`] does. Returns false if the reader has closed the pipe.
 pub(crate) fn offer_text(text: &str) -> Result<bool> {
     let mut colored = String::new();
     for part in text.split_inclusive(|mark| escape_sequence(mark).is_some()) {
@@ -68,17 +69,17 @@ pub(crate) fn offer_text(text: &str) -> Result<bool> {
     offer(&colored)
 }
 
-/// Replaces control characters: names and messages from elsewhere must not steer the terminal.
+/// Replaces control characters with spaces, so that untrusted names and messages cannot send escape sequences to the terminal.
 fn harmless(text: &str) -> String {
     text.replace(|c: char| c.is_control() && !matches!(c, '\n' | '\t'), " ")
 }
 
-/// Writes a line to standard error, if anybody takes it: a closed pipe or a full disk must not end what goes on.
+/// Writes a line to standard error. Write errors are ignored, because a closed pipe or a full disk must not abort the command.
 pub(crate) fn say(line: fmt::Arguments<'_>) {
     say_part(format_args!("{line}\n"));
 }
 
-/// The same without a line end.
+/// Writes to standard error without a newline. Write errors are ignored.
 pub(crate) fn say_part(text: fmt::Arguments<'_>) {
     let _ = io::stderr().write_all(harmless(&text.to_string()).as_bytes());
 }

@@ -1,4 +1,4 @@
-//! What is made of the command line's definition: shell completions, man pages, and the reference in `docs/`.
+//! Generates shell completions, man pages, and the command reference in `docs/` from the command line's definition.
 
 use std::path::Path;
 
@@ -9,14 +9,14 @@ use clap_complete::Shell;
 use crate::args::Cli;
 use crate::output::print;
 
-/// Prints the script by which a shell completes our words.
+/// Prints the completion script for a shell.
 pub(crate) fn completion(shell: Shell) -> Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "tartan", &mut script);
     print(&String::from_utf8(script).context("the completion script is not valid UTF-8")?)
 }
 
-/// Writes a page for the program, and one for each verb.
+/// Writes a man page for the program, and one for each subcommand.
 pub(crate) fn man_pages(folder: &Path) -> Result<()> {
     clap_mangen::generate_to(Cli::command(), folder)
         .with_context(|| format!("cannot write into {}", folder.display()))
@@ -31,7 +31,7 @@ mod tests {
 
     use super::*;
 
-    /// One line of text: the reference has no room for more, and `tartan VERB --help` has.
+    /// Converts a help text to one line for a Markdown table cell, and escapes `|`.
     fn line(text: &str) -> String {
         text.split_whitespace().collect::<Vec<_>>().join(" ").replace('|', "\\|")
     }
@@ -63,7 +63,8 @@ mod tests {
 
     fn section(path: &str, parent: &Command, command: &Command) -> String {
         let name = format!("{path} {}", command.get_name());
-        // Faults stand there three times: they are added, also without that word, and healed by the same words.
+        // Each fault type appears three times: under `lab fault add`, under `lab fault delete`, and directly under `lab fault`.
+        // List only those under `add`.
         let is_repeated = |verb: &Command| match name.as_str() {
             "tartan lab fault" => !["add", "delete", "clear"].contains(&verb.get_name()),
             "tartan lab fault delete" => true,
@@ -91,7 +92,7 @@ mod tests {
         !command.is_hide_set() && command.get_name() != "help"
     }
 
-    /// `cargo xtask bless` writes the page.
+    /// Checks that the generated command reference is up to date. `cargo xtask bless` regenerates it.
     #[test]
     fn the_reference_has_every_verb_and_flag() {
         let mut cli = Cli::command();

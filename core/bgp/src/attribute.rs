@@ -1,4 +1,4 @@
-//! Path attributes: what an UPDATE says of its routes (RFC 4271, section 5), with the errors of RFC 7606.
+//! Path attributes of an UPDATE message (RFC 4271, section 5), with the error handling of RFC 7606.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -6,77 +6,77 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use crate::Asn;
 use crate::wire::{Reader, byte, two_bytes};
 
-/// Where a route comes from; the lowest is preferred.
+/// The ORIGIN attribute. Lower values are preferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Origin {
-    /// The AS itself.
+    /// The route originated inside its AS.
     Igp,
-    /// The old protocol EGP.
+    /// The route was learned through the obsolete EGP protocol.
     Egp,
-    /// Something else, such as a static route.
+    /// The route was learned in another way, for example from a static route.
     Incomplete,
 }
 
-/// A part of an AS path.
+/// A segment of the AS_PATH attribute.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Segment {
-    /// Passed in this order.
+    /// AS_SEQUENCE: an ordered list of the ASes that the route has traversed.
     Sequence(Vec<Asn>),
-    /// Passed in any order: the routes of several paths were joined.
+    /// AS_SET: an unordered set of ASes, which results from route aggregation.
     Set(Vec<Asn>),
-    /// Member ASes of the local confederation, passed in this order (RFC 5065).
+    /// AS_CONFED_SEQUENCE: an ordered list of member ASes of the local confederation (RFC 5065).
     ConfedSequence(Vec<Asn>),
-    /// Member ASes of the local confederation, passed in any order.
+    /// AS_CONFED_SET: an unordered set of member ASes of the local confederation.
     ConfedSet(Vec<Asn>),
 }
 
-/// A tag of two numbers (RFC 1997).
+/// A standard BGP community: a route tag of two 16-bit numbers (RFC 1997).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Community(pub u32);
 
-/// A tag of three numbers (RFC 8092).
+/// A large BGP community: a route tag of three 32-bit numbers (RFC 8092).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LargeCommunity(pub [u32; 3]);
 
-/// A tag of either kind.
+/// A standard or a large community.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AnyCommunity {
-    /// One of two numbers.
+    /// A standard community (RFC 1997).
     Plain(Community),
-    /// One of three numbers.
+    /// A large community (RFC 8092).
     Large(LargeCommunity),
 }
 
-/// What routes have in common that came in one message.
+/// The path attributes that the routes of one UPDATE message share.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Attributes {
-    /// Where the route comes from.
+    /// ORIGIN: how the originating AS learned the route.
     pub origin: Origin,
-    /// The ASes that it passed, the last one first.
+    /// AS_PATH: the ASes that the route has traversed, most recent first.
     pub as_path: Vec<Segment>,
-    /// The router that packets go to.
+    /// Address of the router to which packets are forwarded.
     pub next_hop: IpAddr,
-    /// Its link-local address, if it gave one.
+    /// The next hop's IPv6 link-local address, if the peer sent one.
     pub next_hop_on_link: Option<Ipv6Addr>,
-    /// Which of several links to one AS its owner prefers; the lowest is the best.
+    /// MULTI_EXIT_DISC: the neighboring AS's preference among several links to it. The lowest value wins.
     pub med: Option<u32>,
-    /// How much this AS prefers the route; the highest is the best.
+    /// LOCAL_PREF: the local AS's preference for the route. The highest value wins.
     pub local_pref: Option<u32>,
-    /// Tags.
+    /// Standard communities (RFC 1997).
     pub communities: Vec<Community>,
-    /// Tags.
+    /// Large communities (RFC 8092).
     pub large_communities: Vec<LargeCommunity>,
-    /// The router that announced it to this AS, where it was reflected (RFC 4456).
+    /// ORIGINATOR_ID of a reflected route: the ID of the router that first announced it within this AS (RFC 4456).
     pub originator: Option<Ipv4Addr>,
-    /// The reflectors that it passed, the last one first.
+    /// CLUSTER_LIST: the cluster IDs of the route reflectors that the route has passed, most recent first.
     pub clusters: Vec<Ipv4Addr>,
-    /// Marks a route that only customers may get from here on (RFC 9234): the AS that has said so.
+    /// The Only to Customer (OTC) attribute (RFC 9234): the AS that restricted the route to be propagated only to customers.
     pub only_to_customer: Option<Asn>,
-    /// Attributes that mean nothing here, and travel on: type and value.
+    /// Unrecognized optional transitive attributes, as type code and value. They are passed on with the route.
     pub unknown: Vec<(u8, Vec<u8>)>,
 }
 
-/// Codes of attributes.
+/// Type codes of path attributes.
 pub(crate) mod code {
     pub(crate) const ORIGIN: u8 = 1;
     pub(crate) const AS_PATH: u8 = 2;
@@ -104,13 +104,13 @@ const PARTIAL: u8 = 0x20;
 pub(crate) const EXTENDED: u8 = 0x10;
 
 impl Community {
-    /// The route is about to go: others are preferred to it (RFC 8326).
+    /// The route will soon be withdrawn, so other routes should be preferred (RFC 8326).
     pub const GRACEFUL_SHUTDOWN: Community = Community(0xffff_0000);
-    /// Stays within this AS.
+    /// The route must not be advertised outside this AS.
     pub const NO_EXPORT: Community = Community(0xffff_ff01);
-    /// Stays with this router.
+    /// The route must not be advertised to any peer.
     pub const NO_ADVERTISE: Community = Community(0xffff_ff02);
-    /// Stays within this AS, and within this part of a confederation.
+    /// The route must not be advertised to external peers, including other member ASes of a confederation.
     pub const NO_EXPORT_SUBCONFED: Community = Community(0xffff_ff03);
 }
 
@@ -173,10 +173,10 @@ impl Segment {
 }
 
 impl Attributes {
-    /// The preference of routes that have none.
+    /// The local preference of routes without a LOCAL_PREF attribute.
     const USUAL_PREFERENCE: u32 = 100;
 
-    /// Those of a route that this AS announces itself.
+    /// Returns the attributes of a locally originated route.
     pub fn own(next_hop: IpAddr) -> Attributes {
         Attributes {
             origin: Origin::Igp,
@@ -194,27 +194,27 @@ impl Attributes {
         }
     }
 
-    /// How much this AS prefers the route, whether it says so or not.
+    /// Returns the route's LOCAL_PREF, or the default if it has none.
     pub fn preference(&self) -> u32 {
         self.local_pref.unwrap_or(Self::USUAL_PREFERENCE)
     }
 
-    /// Whether the route is about to go, and has a preference all the same.
+    /// Returns true if the route has the GRACEFUL_SHUTDOWN community, but its local preference has not been lowered to 0 yet.
     pub(crate) fn has_to_yield(&self) -> bool {
         self.preference() > 0 && self.communities.contains(&Community::GRACEFUL_SHUTDOWN)
     }
 
-    /// How many ASes the route passed.
+    /// Returns the length of the AS path, as used in best path selection.
     pub fn path_length(&self) -> usize {
         self.as_path.iter().map(Segment::length).sum()
     }
 
-    /// The ASes that the route passed, the last one first.
+    /// Returns the ASes in the AS path, most recent first.
     pub fn asns(&self) -> impl Iterator<Item = Asn> {
         self.as_path.iter().flat_map(Segment::asns).copied()
     }
 
-    /// The AS that announced the route to this one.
+    /// Returns the neighboring AS that announced the route: the first AS in the path outside the confederation.
     pub fn neighbor_as(&self) -> Option<Asn> {
         match self.as_path.iter().find(|segment| !segment.is_confederation())? {
             Segment::Sequence(asns) => asns.first().copied(),
@@ -222,7 +222,7 @@ impl Attributes {
         }
     }
 
-    /// Puts an AS in front of the path.
+    /// Prepends an AS to the AS path.
     pub fn prepend(&mut self, asn: Asn) {
         // A segment has at most 255 ASes.
         match self.as_path.first_mut() {
@@ -231,7 +231,7 @@ impl Attributes {
         }
     }
 
-    /// Whether the route has a community.
+    /// Returns true if the route has this community.
     pub fn has(&self, community: AnyCommunity) -> bool {
         match community {
             AnyCommunity::Plain(plain) => self.communities.contains(&plain),
@@ -239,7 +239,7 @@ impl Attributes {
         }
     }
 
-    /// Adds a community, unless the route has it.
+    /// Adds a community, unless the route already has it.
     pub fn add(&mut self, community: AnyCommunity) {
         match community {
             _ if self.has(community) => {}
@@ -248,7 +248,7 @@ impl Attributes {
         }
     }
 
-    /// Writes all but next hop and routes, in the order of their codes.
+    /// Encodes all attributes except the next hop and the multiprotocol route lists, in the order of their type codes.
     pub(crate) fn write(&self, four_byte_as: bool, bytes: &mut Vec<u8>) {
         write(bytes, TRANSITIVE, code::ORIGIN, &[self.origin as u8]);
         write(bytes, TRANSITIVE, code::AS_PATH, &encode_path(self.as_path.iter(), four_byte_as));
@@ -288,7 +288,7 @@ impl Attributes {
     }
 }
 
-/// Writes an attribute.
+/// Encodes one attribute: flags, type code, length and value.
 pub(crate) fn write(bytes: &mut Vec<u8>, flags: u8, code: u8, value: &[u8]) {
     if value.len() > 255 {
         bytes.extend([flags | EXTENDED, code]);
@@ -300,7 +300,7 @@ pub(crate) fn write(bytes: &mut Vec<u8>, flags: u8, code: u8, value: &[u8]) {
 }
 
 fn encode_path<'a>(path: impl Iterator<Item = &'a Segment>, four_bytes: bool) -> Vec<u8> {
-    /// Stands for an AS number that does not fit into two bytes.
+    /// Placeholder for an AS number that does not fit into two bytes.
     const AS_TRANS: u16 = 23456;
     let mut bytes = Vec::new();
     for segment in path {
@@ -316,18 +316,18 @@ fn encode_path<'a>(path: impl Iterator<Item = &'a Segment>, four_bytes: bool) ->
     bytes
 }
 
-/// Reads an AS path; None if it is malformed.
+/// Parses an AS path. Returns `None` if it is malformed.
 pub(crate) fn read_path(mut value: Reader<'_>, four_bytes: bool) -> Option<Vec<Segment>> {
     let mut path = Vec::new();
     while !value.is_empty() {
         let (kind, count) = (value.u8()?, value.u8().filter(|count| *count > 0)?);
         let read = |_| if four_bytes { value.u32() } else { value.u16().map(Asn::from) };
         let asns: Vec<Asn> = (0..count).map(read).collect::<Option<_>>()?;
-        // No AS has the number 0 (RFC 7607).
+        // AS 0 is reserved and invalid in a path (RFC 7607).
         if asns.contains(&0) {
             return None;
         }
-        // Most paths are one sequence, and there may be a million of them.
+        // Avoid spare capacity: most paths have only one segment, and there may be a million paths.
         path.reserve_exact(1);
         path.push(match kind {
             1 => Segment::Set(asns),
@@ -340,7 +340,8 @@ pub(crate) fn read_path(mut value: Reader<'_>, four_bytes: bool) -> Option<Vec<S
     Some(path)
 }
 
-/// Puts the ASes that only the long form has in the place of those that stand for them (RFC 6793, section 4.2.3).
+/// Merges AS_PATH (`short`) and AS4_PATH (`long`), so that the four-byte AS numbers replace their AS_TRANS placeholders (RFC
+/// 6793, section 4.2.3).
 pub(crate) fn join_paths(short: Vec<Segment>, long: Vec<Segment>) -> Vec<Segment> {
     let length = |path: &[Segment]| path.iter().map(Segment::length).sum::<usize>();
     let Some(mut surplus) = length(&short).checked_sub(length(&long)) else { return short };

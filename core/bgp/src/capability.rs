@@ -1,4 +1,4 @@
-//! Capabilities: what a speaker says of itself in its OPEN (RFC 5492).
+//! The capabilities that a BGP speaker advertises in its OPEN message (RFC 5492).
 
 use std::collections::BTreeSet;
 
@@ -17,50 +17,51 @@ const FOUR_BYTE_AS: u8 = 65;
 const ADD_PATH: u8 = 69;
 const ENHANCED_REFRESH: u8 = 70;
 
-/// Values of ADD-PATH (RFC 7911, section 4): the speaker takes several paths to a prefix, or may announce them.
+/// Values of the ADD-PATH Send/Receive field (RFC 7911, section 4): the speaker can receive, or can send, several paths to a
+/// prefix.
 const RECEIVES: u8 = 1;
 const SENDS: u8 = 2;
 
-/// What a speaker can do.
+/// The capabilities of a BGP speaker.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Capabilities {
-    /// The families whose unicast routes it exchanges (RFC 4760).
+    /// Address families for which the speaker exchanges unicast routes (RFC 4760).
     pub families: BTreeSet<Family>,
-    /// It offers routes of other kinds, such as EVPN.
+    /// True if the speaker also offers other kinds of routes, such as EVPN.
     pub has_other_families: bool,
-    /// It announces its routes again when asked (RFC 2918).
+    /// True if the speaker supports route refresh: it advertises its routes again on request (RFC 2918).
     pub route_refresh: bool,
-    /// It marks where these begin and end (RFC 7313).
+    /// True if the speaker supports enhanced route refresh, which marks the beginning and end of a refresh (RFC 7313).
     pub enhanced_refresh: bool,
-    /// It takes IPv4 routes by a next hop of IPv6 (RFC 8950).
+    /// True if the speaker accepts IPv4 routes with an IPv6 next hop (RFC 8950).
     pub ipv4_by_ipv6: bool,
-    /// The numbers of its role towards the other side, if it says one (RFC 9234). More than one is an error.
+    /// Codes of the BGP roles that the speaker advertises (RFC 9234). More than one role is an error.
     pub roles: BTreeSet<u8>,
-    /// Its AS number, if it sends those in four bytes (RFC 6793).
+    /// The speaker's AS number, if it supports four-byte AS numbers (RFC 6793).
     pub asn: Option<Asn>,
-    /// How it restarts (RFC 4724).
+    /// The speaker's graceful restart capability, if it has one (RFC 4724).
     pub graceful_restart: Option<GracefulRestart>,
-    /// The families of which it takes several paths to a prefix (RFC 7911).
+    /// Address families for which the speaker can receive several paths to a prefix (RFC 7911).
     pub takes_paths: BTreeSet<Family>,
-    /// The families of which it may announce several paths to a prefix.
+    /// Address families for which the speaker can send several paths to a prefix.
     pub sends_paths: BTreeSet<Family>,
 }
 
-/// What a speaker says of its restarts.
+/// The graceful restart capability (RFC 4724).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GracefulRestart {
-    /// It has just restarted.
+    /// True if the speaker has just restarted.
     pub is_restarted: bool,
-    /// A NOTIFICATION does not end its routes either (RFC 8538).
+    /// True if the speaker supports keeping routes when a NOTIFICATION ends the session (RFC 8538).
     pub notification: bool,
-    /// For how many seconds its peers should keep its routes.
+    /// Restart time: the number of seconds for which peers should keep the speaker's routes.
     pub seconds: u16,
-    /// The families that it does this for, and whether it went on forwarding meanwhile.
+    /// Address families that support graceful restart, each with whether forwarding state was preserved during the restart.
     pub families: Vec<(Family, bool)>,
 }
 
 impl Capabilities {
-    /// Returns the families that it exchanges. A speaker that offers none at all exchanges IPv4.
+    /// Returns the address families that the speaker exchanges. A speaker that advertises no family at all exchanges IPv4.
     pub fn spoken(&self) -> BTreeSet<Family> {
         if self.families.is_empty() && !self.has_other_families {
             BTreeSet::from([Family::Ipv4])
@@ -69,7 +70,7 @@ impl Capabilities {
         }
     }
 
-    /// Reads one capability. Others than these are no error, and neither is one that comes twice.
+    /// Parses one capability. Unknown and repeated capabilities are not errors. Returns `None` if the value is malformed.
     pub(crate) fn read(&mut self, code: u8, mut value: Reader<'_>) -> Option<()> {
         match code {
             MULTIPROTOCOL => {
@@ -91,7 +92,7 @@ impl Capabilities {
             ADD_PATH => {
                 while !value.is_empty() {
                     let (afi, safi, uses) = (value.u16()?, value.u8()?, value.u8()?);
-                    // Other values count as none.
+                    // Ignore an entry with an undefined Send/Receive value.
                     let family = unicast(afi, safi).filter(|_| uses <= (RECEIVES | SENDS));
                     self.takes_paths.extend(family.filter(|_| uses & RECEIVES != 0));
                     self.sends_paths.extend(family.filter(|_| uses & SENDS != 0));
@@ -103,7 +104,7 @@ impl Capabilities {
         Some(())
     }
 
-    /// All of them, each behind its code and length.
+    /// Encodes all capabilities, each as code, length and value.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         let mut add = |code: u8, value: &[u8]| {
@@ -138,7 +139,7 @@ impl Capabilities {
         bytes
     }
 
-    /// What ADD-PATH says of a family.
+    /// Encodes the ADD-PATH entry for one address family.
     fn paths(&self, family: Family) -> [u8; 4] {
         let [high, low] = afi(family).to_be_bytes();
         let receives = if self.takes_paths.contains(&family) { RECEIVES } else { 0 };

@@ -1,4 +1,4 @@
-//! The choice between the paths to a prefix, step by step (RFC 4271, section 9.1.2.2).
+//! Best path selection among the paths to a prefix (RFC 4271, section 9.1.2.2).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use crate::Asn;
 use crate::attribute::{Origin, code};
 use crate::path::{Path, PeerFacts};
 
-/// The step of the choice that decided against a path, with the path's own value and the better one.
+/// The reason why a path was not selected. Variants with two values hold this path's value, then the better path's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rejection {
     /// The AS path contains this speaker's AS.
@@ -17,27 +17,27 @@ pub enum Rejection {
     Reflected,
     /// The next hop is missing, or is an address of this speaker.
     OwnNextHop,
-    /// This node has no route to its next hop, and another path is usable.
+    /// This node has no route to the path's next hop, and another path is usable.
     UnreachableNextHop,
     /// The attribute with this type code is malformed or missing (RFC 7606).
     Malformed(u8),
     /// The session does not carry the route's address family.
     Family,
-    /// A rule of the peer's import filters.
+    /// A rule in the peer's import filters rejects the route.
     Filter,
-    /// It leads to Services, which every node reaches by itself.
+    /// The prefix is in a Service IP range, which every node handles locally.
     Service,
-    /// By the roles of both ASes the peer must not have announced it (RFC 9234).
+    /// A route leak: given the roles of the two ASes, the peer must not announce this route (RFC 9234).
     Leak,
-    /// This AS prefers another path.
+    /// Another path has a higher local preference.
     LocalPreference(u32, u32),
-    /// Another path passes fewer ASes.
+    /// Another path has a shorter AS path.
     PathLength(usize, usize),
     /// Another path has a better origin.
     Origin(Origin, Origin),
-    /// The neighboring AS prefers another of its links to this one.
+    /// Another path from the same neighboring AS has a lower MED.
     Med(u32, u32),
-    /// Another path comes from an external peer, this one from an internal one.
+    /// This path was learned over iBGP, and another path over eBGP.
     Internal,
 }
 
@@ -70,10 +70,10 @@ impl fmt::Display for Rejection {
     }
 }
 
-/// A path with the facts of its peer.
+/// A path, with the properties of the peer that announced it.
 pub(crate) type Candidate<'a> = (&'a Path, PeerFacts);
 
-/// Returns the paths that are equally good and better than all others. `reject` gets each of the others.
+/// Returns the best paths, which are all equally good. Calls `reject` for each other path, with the reason.
 pub(crate) fn choose<'a>(
     mut left: Vec<Candidate<'a>>,
     mut reject: impl FnMut(&'a Path, Rejection),
@@ -97,10 +97,12 @@ pub(crate) fn choose<'a>(
         |(path, _)| path.attributes.origin,
         |path, own, best| reject(path, Rejection::Origin(own, best)),
     );
-    // Only links to one AS are compared by what it prefers. Path by path the result would depend on their order.
+    // MED is comparable only between paths from the same neighboring AS. Comparing one path at a time would make the result
+    // depend on the order of the paths.
     let med = |path: &Path| path.attributes.med.unwrap_or(0);
     if left.iter().any(|(path, _)| med(path) > 0) {
-        // A peer may announce thousands of paths to a prefix: they are not compared in pairs.
+        // Find the lowest MED per AS instead of comparing all pairs, because a peer may announce thousands of paths to a
+        // prefix.
         let mut lowest: BTreeMap<Option<Asn>, u32> = BTreeMap::new();
         for (path, _) in &left {
             let lowest = lowest.entry(path.attributes.neighbor_as()).or_insert(u32::MAX);
@@ -119,7 +121,7 @@ pub(crate) fn choose<'a>(
     left
 }
 
-/// Keeps the paths with the lowest key. `reject` gets each of the others, with its key and the lowest.
+/// Keeps the paths with the lowest key. Calls `reject` for each other path, with its key and the lowest key.
 fn keep_lowest<'a, K: Ord + Copy>(
     left: &mut Vec<Candidate<'a>>,
     key: impl Fn(&Candidate<'a>) -> K,

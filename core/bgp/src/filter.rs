@@ -1,4 +1,4 @@
-//! Filters: which routes pass between a peer and the speaker, and with which attributes. They have the rules of Calico's
+//! Import and export filters, which accept, reject or modify the routes exchanged with a peer. The rules are those of Calico's
 //! BGPFilter.
 
 use std::ops::RangeInclusive;
@@ -10,18 +10,18 @@ use crate::attribute::Attributes;
 
 pub use crate::attribute::AnyCommunity;
 
-/// The LOCAL_PREF of a route with priority 0, as Calico counts.
+/// The LOCAL_PREF that corresponds to priority 0, as in Calico.
 const HIGHEST_PREFERENCE: u32 = 2_147_483_647;
 
-/// Ordered rules. The first one that matches a route decides about it. Without a match the peer's next filter decides,
-/// and after the last one the route passes.
+/// An ordered list of rules. The first rule that matches a route decides. If none matches, the peer's next filter is evaluated.
+/// A route that matches no filter is accepted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Filter {
-    /// The rules.
+    /// The rules, in order of evaluation.
     pub rules: Vec<Rule>,
 }
 
-/// Selects routes, and decides about them. All conditions must hold.
+/// A filter rule: match conditions, which must all hold, and an action.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
     /// Compares the prefix to a range. Routes of the other family never match, so that `In` 0.0.0.0/0 selects all IPv4
@@ -31,67 +31,67 @@ pub struct Rule {
     pub lengths: Option<RangeInclusive<u8>>,
     /// Selects only routes that peers have announced.
     pub learned_only: bool,
-    /// Selects only routes from, or to, a peer of this kind.
+    /// Selects only routes from or to a peer of this kind (iBGP or eBGP).
     pub peer: Option<PeerKind>,
     /// Selects only routes with this community.
     pub community: Option<AnyCommunity>,
     /// Selects only routes whose AS path begins with these ASes. The speaker's own AS is not in the path yet.
     pub as_path_prefix: Vec<Asn>,
-    /// Decides whether the routes pass.
+    /// Whether to accept or reject the matching routes.
     pub action: Action,
-    /// Changes the routes that pass, in this order.
+    /// Changes to apply to accepted routes, in this order.
     pub operations: Vec<Operation>,
 }
 
-/// A decision about a route.
+/// A filter's decision about a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// The route passes.
+    /// The route is accepted.
     Accept,
-    /// The route does not pass.
+    /// The route is rejected.
     Reject,
-    /// The route does not pass, as it leads to Services: every node reaches them by itself.
+    /// The route is rejected because it is in a Service IP range, which every node handles locally.
     RejectService,
-    /// The route does not pass, as the peer must not have announced it.
+    /// The route is rejected as a route leak: the peer was not allowed to announce it.
     RejectLeak,
 }
 
 /// A comparison of a prefix to a range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CidrOperator {
-    /// They are the same.
+    /// The prefix equals the range.
     Equal,
-    /// They differ.
+    /// The prefix differs from the range.
     NotEqual,
-    /// The prefix is the range, or a part of it.
+    /// The prefix equals the range or is inside it.
     In,
-    /// The prefix is no part of the range.
+    /// The prefix is not inside the range.
     NotIn,
 }
 
-/// Whether a peer is of the speaker's own AS.
+/// Whether a peer is in the same AS as the local speaker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PeerKind {
-    /// It is (iBGP).
+    /// The peer is in the same AS (iBGP).
     Internal,
-    /// It is of another AS (eBGP).
+    /// The peer is in another AS (eBGP).
     External,
 }
 
-/// A change of a route's attributes.
+/// A change to a route's attributes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Operation {
     /// Adds a community.
     AddCommunity(AnyCommunity),
-    /// Puts ASes in front of the AS path, the first one first. Towards an external peer the speaker's own AS follows in
-    /// front of them, as routers refuse paths that begin with another AS (RFC 4271, section 6.3).
+    /// Prepends these ASes to the AS path, keeping their order. For an external peer, the speaker's own AS is then prepended
+    /// before them, because routers reject paths that begin with another AS (RFC 4271, section 6.3).
     PrependAsPath(Vec<Asn>),
-    /// Sets the priority, of which the lowest is preferred. Internal peers learn it as LOCAL_PREF 2147483647 - priority.
-    /// Routes without a priority have LOCAL_PREF 100, so that they come last.
+    /// Sets the priority. The lowest priority is preferred. Internal peers receive it as a LOCAL_PREF of 2147483647 minus the
+    /// priority. Routes without a priority have LOCAL_PREF 100, so they are least preferred.
     SetPriority(u32),
 }
 
-/// A route, as rules see it.
+/// The properties of a route that filter rules can match.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Route<'a> {
     pub(crate) prefix: &'a Cidr,
@@ -100,7 +100,7 @@ pub(crate) struct Route<'a> {
     pub(crate) peer: PeerKind,
 }
 
-/// Returns what filters decide about a route, and the operations for it if it passes.
+/// Evaluates the filters for a route. Returns the action, and the operations to apply if the route is accepted.
 pub(crate) fn decide<'a>(filters: &'a [Filter], route: &Route<'_>) -> (Action, &'a [Operation]) {
     match filters.iter().flat_map(|filter| &filter.rules).find(|rule| rule.matches(route)) {
         Some(rule) if rule.action == Action::Accept => (rule.action, rule.operations.as_slice()),
@@ -110,7 +110,7 @@ pub(crate) fn decide<'a>(filters: &'a [Filter], route: &Route<'_>) -> (Action, &
 }
 
 impl Rule {
-    /// Makes a rule that matches every route.
+    /// Creates a rule that matches every route.
     pub fn new(action: Action) -> Rule {
         Rule {
             cidr: None,
@@ -174,14 +174,14 @@ mod tests {
     const COMMUNITY: AnyCommunity = AnyCommunity::Plain(Community(7));
     const LARGE: AnyCommunity = AnyCommunity::Large(LargeCommunity([1, 2, 3]));
 
-    /// Attributes of a route that passed AS 65001 and 65002.
+    /// Returns the attributes of a route with the AS path 65001, 65002.
     fn attributes() -> Attributes {
         let as_path = vec![Segment::Sequence(vec![65001, 65002])];
         let own = Attributes::own("192.0.2.1".parse().unwrap());
         Attributes { as_path, communities: vec![Community(7)], ..own }
     }
 
-    /// Whether a rule matches a prefix that was learned from an external peer.
+    /// Returns true if the rule matches a prefix that was learned from an external peer.
     fn matches(rule: &Rule, prefix: &str) -> bool {
         let (prefix, attributes) = (prefix.parse().unwrap(), attributes());
         let (is_learned, peer) = (true, PeerKind::External);
@@ -254,7 +254,7 @@ mod tests {
             operation.apply(&mut changed);
         }
         assert_eq!(changed.asns().collect::<Vec<_>>(), [64512, 64513, 65001, 65002]);
-        assert_eq!(changed.communities, [Community(7)], "it had this one");
+        assert_eq!(changed.communities, [Community(7)], "an existing community is not added twice");
         assert_eq!(changed.large_communities, [LargeCommunity([1, 2, 3])]);
         assert_eq!(changed.local_pref, Some(2_147_482_647));
     }

@@ -1,14 +1,13 @@
 //! A BGP speaker (RFC 4271) without I/O.
 //!
-//! [`Speaker`] takes in what connections report, the bytes that arrive on them, and the time. It gives back what to do:
-//! connect, send, close; and which routes to use ([`Output`]). It has no socket, no clock and no source of random
-//! numbers.
+//! The inputs of [`Speaker`] are connection events, received bytes, and the current time. Its outputs ([`Output`]) tell the
+//! caller to connect, send or close, and which routes to use. It has no socket, no clock and no source of random numbers.
 //!
-//! - [`Session`] is the state machine of one peer, with the collision of two connections.
+//! - [`Session`] is the state machine for one peer, including the resolution of connection collisions.
 //! - [`Table`] holds the paths that peers announce, and selects the best.
-//! - [`filter`] decides which routes pass between a peer and the speaker.
-//! - [`bfd`] notices within a second when a peer is gone.
-//! - The other types are messages and their parts, as they are on the wire.
+//! - [`filter`] accepts, rejects or modifies the routes exchanged with a peer.
+//! - [`bfd`] detects within a second that a peer is unreachable.
+//! - The other types represent BGP messages and their fields.
 
 mod attribute;
 pub mod bfd;
@@ -54,7 +53,7 @@ pub use speaker::{
 pub use table::{BestPaths, Table};
 pub use update::{Decoding, Update, encode_updates};
 
-/// A moment: the time since a fixed one before everything else.
+/// A point in time, as the duration since an arbitrary fixed start.
 pub type Moment = Duration;
 
 /// The number of an autonomous system.

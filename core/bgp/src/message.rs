@@ -1,18 +1,18 @@
-//! Messages and their header (RFC 4271, section 4.1).
+//! BGP message types and the message header (RFC 4271, section 4.1).
 
 use tartan_model::Family;
 
 use crate::notification::Notification;
 use crate::wire::two_bytes;
 
-/// The length of a message's header.
+/// Length of the message header, in bytes.
 pub const HEADER: usize = 19;
-/// The longest message.
+/// Maximum length of a message, in bytes.
 pub const MAX_MESSAGE: usize = 4096;
-/// What every message begins with.
+/// The marker at the start of every message.
 const MARKER: [u8; 16] = [0xff; 16];
 
-/// A type of message.
+/// The type of a BGP message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Message {
@@ -24,23 +24,23 @@ pub enum Message {
     Notification = 3,
     /// Keeps a session alive.
     Keepalive = 4,
-    /// Asks for all routes again (RFC 2918).
+    /// Asks the peer to advertise all routes again (RFC 2918).
     RouteRefresh = 5,
 }
 
-/// A message cut out of a stream of bytes.
+/// One complete message, extracted from a byte stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Frame<'a> {
-    /// Its type.
+    /// The message type.
     pub message: Message,
-    /// What stands behind the header.
+    /// The bytes after the header.
     pub body: &'a [u8],
-    /// Its length, the header included.
+    /// Length of the message in bytes, including the header.
     pub length: usize,
 }
 
 impl Message {
-    /// The message with its header.
+    /// Encodes a message of this type: the header, followed by `body`.
     pub fn encode(self, body: &[u8]) -> Vec<u8> {
         [&MARKER, two_bytes(HEADER + body.len()).as_slice(), &[self as u8], body].concat()
     }
@@ -56,7 +56,7 @@ impl Message {
         })
     }
 
-    /// The shortest message of this type.
+    /// Returns the minimum length of a message of this type, including the header.
     const fn min_length(self) -> usize {
         match self {
             Message::Open => 29,
@@ -68,10 +68,10 @@ impl Message {
 }
 
 impl<'a> Frame<'a> {
-    /// Reads the first message of a stream; None if not all of it is there yet.
+    /// Reads the first message in `bytes`. Returns `None` if the message is incomplete.
     ///
     /// # Errors
-    /// With what to answer, when the header is wrong.
+    /// Returns the [`Notification`] to send if the header is invalid.
     pub fn read(bytes: &'a [u8]) -> Result<Option<Frame<'a>>, Notification> {
         let wrong = |subcode, data: &[u8]| Err(Notification::with(Notification::HEADER, subcode, data));
         let Some((header, rest)) = bytes.split_first_chunk::<HEADER>() else { return Ok(None) };
@@ -92,7 +92,7 @@ impl<'a> Frame<'a> {
     }
 }
 
-/// The number of a family (AFI).
+/// Returns the address family identifier (AFI) of a family.
 pub(crate) const fn afi(family: Family) -> u16 {
     match family {
         Family::Ipv4 => 1,
@@ -100,7 +100,7 @@ pub(crate) const fn afi(family: Family) -> u16 {
     }
 }
 
-/// The family of an AFI and SAFI, if they are of unicast routes.
+/// Returns the address family for an AFI and SAFI, if they denote IPv4 or IPv6 unicast.
 pub(crate) fn unicast(afi: u16, safi: u8) -> Option<Family> {
     match (afi, safi) {
         (1, 1) => Some(Family::Ipv4),

@@ -1,31 +1,31 @@
-//! NOTIFICATION: why a session ends (RFC 4271, section 4.5).
+//! The NOTIFICATION message, which gives the reason for ending a session (RFC 4271, section 4.5).
 
 use std::fmt;
 
-/// The reason that is sent before a connection is closed.
+/// A NOTIFICATION message: the error that is sent before a connection is closed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Notification {
     /// The error code.
     pub code: u8,
     /// The error subcode.
     pub subcode: u8,
-    /// What the error is about.
+    /// Diagnostic data, whose meaning depends on the code and subcode.
     pub data: Vec<u8>,
 }
 
-/// Reasons to end a session that is in order (RFC 4486).
+/// Subcodes of Cease: reasons for ending a session without a protocol error (RFC 4486).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Cease {
-    /// The peer announces more prefixes than it may.
+    /// The peer has exceeded its prefix limit.
     MaxPrefixes = 1,
-    /// The speaker stops.
+    /// The speaker is shutting down.
     Shutdown = 2,
     /// The peer was removed from the configuration.
     PeerRemoved = 3,
-    /// There is a better connection to this peer.
+    /// This connection lost a collision with another connection to the same peer.
     Collision = 7,
-    /// The peer can no longer be reached (RFC 9384).
+    /// BFD reports that the peer is unreachable (RFC 9384).
     BfdDown = 10,
 }
 
@@ -55,17 +55,18 @@ impl Notification {
         Notification::new(Self::HOLD_TIMER, 0)
     }
 
-    /// A message came in a state where it must not (RFC 6608: the subcode names the state).
+    /// Returns the error for a message that is not allowed in the current state. The subcode identifies the state (RFC 6608).
     pub(crate) fn unexpected(state: u8) -> Notification {
         Notification::new(Self::STATE, state)
     }
 
-    /// Ends a session that is in order.
+    /// Returns a Cease notification, which ends a session without a protocol error.
     pub fn cease(reason: Cease) -> Notification {
         Notification::new(Self::CEASE, reason as u8)
     }
 
-    /// Ends a session and the routes of its side, which the peer would keep else (RFC 8538).
+    /// Returns a Hard Reset notification. It makes the peer remove this side's routes, which graceful restart would otherwise
+    /// keep (RFC 8538).
     pub(crate) fn hard_reset(reason: Cease) -> Notification {
         Notification::with(Self::CEASE, Self::HARD_RESET, [Self::CEASE, reason as u8])
     }
@@ -74,7 +75,7 @@ impl Notification {
         (self.code, self.subcode) == (Self::CEASE, Self::HARD_RESET)
     }
 
-    /// Reads a message's body; a body that is cut is an unspecific error.
+    /// Parses the body of a NOTIFICATION. A truncated body yields code 0 and subcode 0.
     pub(crate) fn decode(body: &[u8]) -> Notification {
         let [code, subcode, data @ ..] = body else { return Notification::new(0, 0) };
         Notification::with(*code, *subcode, data)
@@ -122,11 +123,11 @@ impl fmt::Display for Notification {
             _ => "unknown error",
         };
         f.write_str(words)?;
-        // Where the words cover several subcodes, the numbers are needed to look the error up.
+        // If a description covers several subcodes, add the numbers so that the user can look up the error.
         if words.starts_with("bad ") && self.code > 1 || self.code == 5 || words == "unknown error" {
             write!(f, " (error code {}, subcode {})", self.code, self.subcode)?;
         }
-        // RFC 9003: an administrator's words.
+        // Append the administrator's shutdown message, if there is one (RFC 9003).
         if let (6, 2 | 4, [length, text @ ..]) = (self.code, self.subcode, self.data.as_slice())
             && let Some(text) = text.get(..usize::from(*length)).filter(|text| !text.is_empty())
         {

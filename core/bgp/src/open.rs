@@ -7,32 +7,32 @@ use crate::capability::Capabilities;
 use crate::notification::Notification;
 use crate::wire::{Reader, byte};
 
-/// The AS number that stands for one that does not fit into two bytes (RFC 6793).
+/// Placeholder for an AS number that does not fit into two bytes (RFC 6793).
 const AS_TRANS: u16 = 23456;
 const VERSION: u8 = 4;
-/// The parameter with capabilities (RFC 5492).
+/// Type of the optional parameter that holds capabilities (RFC 5492).
 const CAPABILITIES: u8 = 2;
-/// Stands behind the length, where lengths have two bytes (RFC 9072).
+/// Marker after the optional parameters length. It signals the extended format, in which lengths have two bytes (RFC 9072).
 const EXTENDED: u8 = 255;
 
-/// What a speaker says of itself.
+/// An OPEN message, in which a speaker identifies itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Open {
-    /// The number of its AS.
+    /// The sender's AS number.
     pub asn: Asn,
-    /// After how many seconds without a message the session ends; 0 for never.
+    /// Hold time in seconds: the session ends if no message arrives for this long. 0 disables the timer.
     pub hold_time: u16,
-    /// Its BGP identifier.
+    /// The sender's BGP identifier.
     pub router_id: Ipv4Addr,
-    /// What it can do.
+    /// The sender's capabilities.
     pub capabilities: Capabilities,
 }
 
 impl Open {
-    /// Reads a message's body.
+    /// Parses the body of an OPEN message.
     ///
     /// # Errors
-    /// With what to answer.
+    /// Returns the [`Notification`] to send if the message is invalid.
     pub fn decode(body: &[u8]) -> Result<Open, Notification> {
         let wrong = |subcode| Notification::new(Notification::OPEN, subcode);
         let mut reader = Reader(body);
@@ -55,7 +55,7 @@ impl Open {
         Ok(Open { asn, hold_time, router_id: router_id.into(), capabilities })
     }
 
-    /// The message's body. All capabilities are in one parameter, as they fit into its 255 bytes.
+    /// Encodes the message body. All capabilities go into one optional parameter, because they fit into its 255 bytes.
     pub fn encode(&self) -> Vec<u8> {
         let capabilities = self.capabilities.encode();
         let short_asn = u16::try_from(self.asn).unwrap_or(AS_TRANS);
@@ -131,7 +131,7 @@ mod tests {
         assert_eq!(Open::decode(&open().encode()), Ok(open()));
     }
 
-    /// RFC 9072, as FRR and BIRD may send it.
+    /// FRR and BIRD may send optional parameters in the extended format of RFC 9072.
     #[test]
     fn parameters_may_have_long_lengths() {
         let capabilities = open().capabilities.encode();

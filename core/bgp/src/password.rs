@@ -1,4 +1,4 @@
-//! The password of a session.
+//! The TCP MD5 password of a BGP session.
 
 use std::fmt;
 
@@ -7,15 +7,15 @@ use std::fmt;
 pub struct Password(Box<[u8]>);
 
 impl Password {
-    /// The most bytes that the kernel takes (`TCP_MD5SIG_MAXKEYLEN`).
+    /// Maximum password length in bytes that the kernel accepts (`TCP_MD5SIG_MAXKEYLEN`).
     pub const MAX: usize = 80;
 
-    /// Takes a password of 1 to 80 bytes; None if it has fewer or more.
+    /// Creates a password. Returns `None` unless it has 1 to 80 bytes.
     pub fn new(bytes: &[u8]) -> Option<Password> {
         (1..=Self::MAX).contains(&bytes.len()).then(|| Password(bytes.into()))
     }
 
-    /// Its bytes, for the kernel.
+    /// Returns the password's bytes, to pass to the kernel.
     pub fn bytes(&self) -> &[u8] {
         &self.0
     }

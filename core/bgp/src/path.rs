@@ -8,44 +8,45 @@ use crate::attribute::Attributes;
 use crate::filter::Action;
 use crate::role::Role;
 
-/// A peer, numbered by the speaker.
+/// The number by which the speaker identifies a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PeerId(pub u16);
 
-/// What of a peer decides between its paths and others.
+/// The properties of a peer that affect path selection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerFacts {
-    /// It is of the same AS.
+    /// True if the peer is in the local AS (iBGP).
     pub is_internal: bool,
-    /// The number of its AS.
+    /// The peer's AS number.
     pub asn: Asn,
-    /// What that is to this one, if that is known (RFC 9234).
+    /// The role of the peer's AS relative to the local AS, if known (RFC 9234).
     pub role: Option<Role>,
-    /// Its BGP identifier.
+    /// The peer's BGP identifier.
     pub router_id: Ipv4Addr,
-    /// Its address.
+    /// The peer's IP address.
     pub address: IpAddr,
 }
 
-/// A path to a prefix. There may be a million of them.
+/// A path to a prefix. Keep this type small, because there may be a million paths.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Path {
-    /// Who announced it.
+    /// The peer that announced the path.
     pub peer: PeerId,
-    /// Tells it from other paths of the peer to the same prefix (RFC 7911).
+    /// ADD-PATH identifier, which distinguishes this path from the peer's other paths to the same prefix (RFC 7911).
     pub id: u32,
-    /// The peer's attributes with the changes of the import filters.
+    /// The attributes after the import filters were applied.
     pub attributes: Arc<Attributes>,
-    /// The peer's attributes. New filters start from them, so the peer need not announce its routes again.
+    /// The attributes as received. Changed filters are applied to them, so the peer does not need to announce its routes again.
     pub(crate) received: Arc<Attributes>,
-    /// What the import filters decide about it.
+    /// The import filters' decision about the path.
     pub verdict: Action,
-    /// It is of before the peer's restart, or the peer is announcing all its paths again.
+    /// True if the path was received before the peer's restart or the current route refresh, and has not been announced again
+    /// yet.
     pub is_stale: bool,
 }
 
 impl Path {
-    /// Returns true if both paths came in one message, and the filters treated them alike.
+    /// Returns true if both paths arrived in the same UPDATE, and the filters treated them identically.
     pub(crate) fn is_twin_of(&self, other: &Path) -> bool {
         Arc::ptr_eq(&self.attributes, &other.attributes)
             && (self.peer, self.id, self.verdict) == (other.peer, other.id, other.verdict)

@@ -1,4 +1,5 @@
-//! Prefixes as messages have them (NLRI; RFC 4271, section 4.3): a length in bits, and as many bytes as that needs.
+//! The wire format of prefixes (NLRI; RFC 4271, section 4.3): a length in bits, followed by only as many address bytes as that
+//! length needs.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -6,16 +7,17 @@ use tartan_model::{Cidr, Family};
 
 use crate::wire::Reader;
 
-/// A route as messages name it (NLRI).
+/// A route as identified in an UPDATE message (NLRI).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Nlri {
-    /// The destination.
+    /// The destination prefix.
     pub prefix: Cidr,
-    /// Identifies one of the peer's paths to it (RFC 7911); 0 if the peer announces only one.
+    /// Identifies one of the peer's paths to the prefix (RFC 7911). 0 if the peer announces only one path.
     pub path_id: u32,
 }
 
-/// Reads routes up to the end; None if a prefix is longer than an address or cut off. Bits behind a prefix are ignored.
+/// Parses routes until the end of the input. Returns `None` if a prefix is truncated or longer than an address. Bits after the
+/// prefix length are ignored.
 pub(crate) fn read_all(family: Family, mut reader: Reader<'_>, has_path_ids: bool) -> Option<Vec<Nlri>> {
     let mut routes = Vec::new();
     while !reader.is_empty() {
@@ -33,7 +35,7 @@ pub(crate) fn read_all(family: Family, mut reader: Reader<'_>, has_path_ids: boo
     Some(routes)
 }
 
-/// Writes a prefix.
+/// Encodes a prefix.
 pub(crate) fn write(prefix: &Cidr, bytes: &mut Vec<u8>) {
     let needed = usize::from(prefix.length()).div_ceil(8);
     bytes.push(prefix.length());
@@ -43,7 +45,7 @@ pub(crate) fn write(prefix: &Cidr, bytes: &mut Vec<u8>) {
     }
 }
 
-/// How many bytes a prefix takes.
+/// Returns the encoded size of a prefix, in bytes.
 pub(crate) fn size(prefix: &Cidr) -> usize {
     1 + usize::from(prefix.length()).div_ceil(8)
 }

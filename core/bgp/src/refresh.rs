@@ -1,32 +1,32 @@
-//! ROUTE-REFRESH: all routes of a family are announced again (RFC 2918), between two marks if both sides know them
-//! (RFC 7313).
+//! The ROUTE-REFRESH message, which asks a peer to announce all routes of an address family again (RFC 2918). With enhanced
+//! route refresh, it also marks the beginning and the end of those routes (RFC 7313).
 
 use tartan_model::Family;
 
 use crate::message::{HEADER, MAX_MESSAGE, Message, afi, unicast};
 use crate::notification::Notification;
 
-/// What the message says about a family.
+/// The subtype of a ROUTE-REFRESH message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Refresh {
-    /// The peer asks for all routes.
+    /// Request to announce all routes again.
     Request = 0,
-    /// All routes follow.
+    /// Beginning of a route refresh (BoRR): all routes follow.
     Begin = 1,
-    /// Those were all: older ones are gone.
+    /// End of a route refresh (EoRR): routes that were not announced again must be removed.
     End = 2,
 }
 
 impl Refresh {
-    /// Reads a message's body. None if it is of another kind, or of another family.
+    /// Parses the body of a ROUTE-REFRESH message. Returns `None` if its subtype or address family is not supported.
     ///
     /// # Errors
-    /// With what to answer, when a mark has a wrong length.
+    /// Returns the [`Notification`] to send if a `Begin` or `End` message has the wrong length.
     pub(crate) fn decode(body: &[u8]) -> Result<Option<(Refresh, Family)>, Notification> {
         let [high, low, subtype, safi, rest @ ..] = body else { return Ok(None) };
         let kind = match subtype {
-            // With filters (RFC 5291), which nobody has agreed on.
+            // Ignore a request with outbound route filters (RFC 5291), because that capability is never negotiated.
             0 if !rest.is_empty() => return Ok(None),
             0 => Refresh::Request,
             1 => Refresh::Begin,
@@ -41,7 +41,7 @@ impl Refresh {
         Ok(unicast(u16::from_be_bytes([*high, *low]), *safi).map(|family| (kind, family)))
     }
 
-    /// Writes the message with its header.
+    /// Encodes the message, including its header.
     pub(crate) fn encode(self, family: Family) -> Vec<u8> {
         let [high, low] = afi(family).to_be_bytes();
         Message::RouteRefresh.encode(&[high, low, self as u8, 1])

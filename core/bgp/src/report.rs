@@ -1,4 +1,4 @@
-//! Learned paths as people see them.
+//! Reports on learned paths, for display to the user.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,24 +10,24 @@ use crate::choice::Rejection;
 use crate::speaker::next_hop_of;
 use crate::table::Table;
 
-/// A path that a peer announces.
+/// A path that a peer announces, with the result of path selection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PathReport {
-    /// The destination.
+    /// The destination prefix.
     pub prefix: Cidr,
     /// The peer's address.
     pub peer: IpAddr,
-    /// The router that packets go to.
+    /// Address of the router to which packets are forwarded.
     pub next_hop: IpAddr,
-    /// What the peer says of the path.
+    /// The path's attributes, after the import filters were applied.
     pub attributes: Arc<Attributes>,
-    /// The step of the choice that decided against the path; None if it is in use.
+    /// The reason why the path was not selected, or `None` if it is in use.
     pub rejection: Option<Rejection>,
 }
 
 impl Table {
-    /// Returns the paths to all prefixes, or to those within a range. They are in the order of their prefixes, and those
-    /// in use come first.
+    /// Returns the paths to all prefixes, or only to prefixes within `range`. They are sorted by prefix, and for each prefix
+    /// the paths in use come first.
     pub fn report(&self, range: Option<Cidr>) -> impl Iterator<Item = PathReport> {
         let is_asked = move |prefix: &&Cidr| range.is_none_or(|range| range.covers(prefix));
         self.prefixes().filter(is_asked).flat_map(move |prefix| {

@@ -1,21 +1,21 @@
-//! Roles: what two ASes are to each other, so that neither passes on routes that are not meant for the other (RFC 9234).
+//! BGP roles (RFC 9234): the relationship between two ASes, which is used to prevent route leaks.
 
 use crate::Asn;
 use crate::attribute::Attributes;
 
-/// What one side of a session is to the other. The numbers are those of the capability.
+/// The role of one side of a session. The discriminants are the values of the BGP Role capability.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Role {
-    /// It leads the other side to everybody.
+    /// Provides transit to the other side.
     Provider = 0,
-    /// It passes on the routes of its clients to each other.
+    /// A route server, which distributes routes among its clients.
     RouteServer = 1,
-    /// It is a client of a route server.
+    /// A client of a route server.
     RouteServerClient = 2,
-    /// The other side leads it to everybody.
+    /// Receives transit from the other side.
     Customer = 3,
-    /// Each leads the other to itself and to its own customers.
+    /// A lateral peer: each side announces only its own routes and those of its customers.
     Peer = 4,
 }
 
@@ -31,7 +31,7 @@ impl Role {
         }
     }
 
-    /// Whether a neighbor with this role must not have announced a route (section 5).
+    /// Returns true if a route received from a neighbor with this role is a route leak (RFC 9234, section 5).
     pub(crate) fn leaks(self, neighbor: Asn, route: &Attributes) -> bool {
         route.only_to_customer.is_some_and(|asn| match self {
             Role::Customer | Role::RouteServerClient => true,
@@ -40,17 +40,17 @@ impl Role {
         })
     }
 
-    /// Whether a neighbor with this role may get a route.
+    /// Returns true if the route may be advertised to a neighbor with this role.
     pub(crate) fn may_get(self, route: &Attributes) -> bool {
         matches!(self, Role::Customer | Role::RouteServerClient) || route.only_to_customer.is_none()
     }
 
-    /// Whether what this neighbor announces is for customers only, from here on.
+    /// Returns true if routes received from a neighbor with this role must be marked Only to Customer (OTC).
     pub(crate) fn limits_received(self) -> bool {
         matches!(self, Role::Provider | Role::Peer | Role::RouteServer)
     }
 
-    /// Whether what this neighbor gets is for its customers only.
+    /// Returns true if routes sent to a neighbor with this role must be marked Only to Customer (OTC).
     pub(crate) fn limits_sent(self) -> bool {
         matches!(self, Role::Customer | Role::Peer | Role::RouteServerClient)
     }
@@ -69,7 +69,8 @@ mod tests {
         assert_eq!(Role::Provider.counterpart(), Role::Customer);
     }
 
-    /// The five rules of section 5, for a route without the attribute, with that of the neighbor, and with another one.
+    /// Checks the five rules of RFC 9234, section 5, for three routes: without the OTC attribute, with the neighbor's AS in it,
+    /// and with another AS in it.
     #[test]
     fn routes_pass_as_the_rfc_says() {
         let marked =

@@ -1,7 +1,7 @@
 //! The state machine of the session with one peer (RFC 4271, section 8).
 //!
-//! A session may have several connections for a moment: both sides connect, or the peer has restarted and connects
-//! again. Each has its own state until one of them is established (section 6.8).
+//! A session may briefly have several connections: both sides connect at once, or the peer has restarted and connects again.
+//! Each connection has its own state until one of them is established (RFC 4271, section 6.8).
 
 mod agreement;
 mod events;
@@ -24,22 +24,23 @@ use crate::{Asn, Moment};
 
 pub use events::{ConnectionId, Down, Negotiated, SessionInput, SessionOutput, State};
 
-/// How long a peer may take to send its OPEN.
+/// Timeout for receiving the peer's OPEN.
 const OPEN_TIME: Duration = Duration::from_secs(240);
-/// How long an unanswered attempt to connect lasts.
+/// Timeout of a connection attempt.
 const CONNECT_TIME: Duration = Duration::from_secs(10);
-/// How long until the next attempt after the first failure, and the longest such time: it doubles.
+/// Initial and maximum delay between connection attempts. The delay doubles after each failure.
 const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
-/// How long a peer is left alone that announced too many prefixes: it would do it again.
+/// Time for which no connection is made to or accepted from a peer that exceeded its prefix limit, because it would probably
+/// exceed the limit again.
 const PENALTY: Duration = Duration::from_secs(60);
-/// What is said of a peer that does not answer an attempt to connect.
+/// Error message for a peer that does not answer a connection attempt.
 pub const NO_ANSWER: &str = "the peer does not respond";
-/// What is said of a peer that has closed a connection without a NOTIFICATION.
+/// Error message for a peer that closed a connection without a NOTIFICATION.
 const CLOSED: &str = "the peer closed the connection";
-/// More connections than these at a time no peer needs.
+/// Maximum number of simultaneous connections with one peer.
 const MAX_CONNECTIONS: usize = 3;
 
-/// What is known of a peer beforehand.
+/// Configuration of the session with one peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionConfig {
     /// The AS number of this side.
@@ -48,15 +49,17 @@ pub struct SessionConfig {
     pub router_id: Ipv4Addr,
     /// The AS number of the peer.
     pub remote_as: Asn,
-    /// What this side's AS is to the peer's, if that is another one (RFC 9234).
+    /// The role of the local AS relative to the peer's AS (RFC 9234). Applies only to eBGP.
     pub role: Option<Role>,
-    /// The families of the routes to exchange.
+    /// Address families of the routes to exchange.
     pub families: BTreeSet<Family>,
-    /// After how many seconds without a message the session ends: 0 for never, else at least 3.
+    /// Hold time in seconds: the session ends if no message arrives for this long. Either 0, which disables the timer, or at
+    /// least 3.
     pub hold_time: u16,
-    /// The peer connects, this side waits.
+    /// True if this side never connects, and only waits for the peer to connect.
     pub is_passive: bool,
-    /// For how many seconds each side keeps the other's routes while that restarts; 0 for not at all.
+    /// Graceful restart time: the number of seconds for which each side keeps the routes of the other side while that side
+    /// restarts. 0 disables graceful restart.
     pub restart_time: u16,
 }
 
@@ -65,18 +68,20 @@ pub struct SessionConfig {
 pub struct Session {
     config: SessionConfig,
     connections: BTreeMap<ConnectionId, Connection>,
-    /// An attempt to connect is under way.
+    /// True while a connection attempt is in progress.
     is_connecting: bool,
     connect_at: Option<Moment>,
     retry: Duration,
-    /// Until when the peer is left alone.
+    /// Time until which no connection is made or accepted, because the peer exceeded its prefix limit.
     refused_until: Option<Moment>,
-    /// This side has restarted, and was not up with the peer since.
+    /// True if this side has restarted, and the session has not been established since.
     is_restarted: bool,
-    /// Its routes are in the kernel, whatever happened to the session.
+    /// True if this side's routes are in the kernel, regardless of the session's state. Sent as the Forwarding State bit of
+    /// graceful restart.
     is_forwarding: bool,
     last_error: Option<String>,
-    /// A NOTIFICATION was the last error.
+    /// True if `last_error` gives a specific reason, such as a NOTIFICATION. A connection that is merely closed does not
+    /// overwrite it.
     is_notified: bool,
     random: u64,
     outputs: Vec<SessionOutput>,
@@ -85,9 +90,9 @@ pub struct Session {
 #[derive(Debug)]
 struct Connection {
     is_ours: bool,
-    /// The peer made it while there was a session.
+    /// True if the peer opened this connection while the session was already established.
     is_anew: bool,
-    /// This side's OPEN says that it restarts gracefully.
+    /// True if the OPEN sent on this connection advertised graceful restart.
     is_graceful: bool,
     state: State,
     received: Vec<u8>,
@@ -95,13 +100,14 @@ struct Connection {
     hold: Duration,
     hold_at: Option<Moment>,
     keepalive_at: Option<Moment>,
-    /// Until when the peer's OPEN waits for that on another connection, which would win.
+    /// Time until which processing of the peer's OPEN is delayed, to wait for the OPEN on another connection that would win the
+    /// collision.
     yields_until: Option<Moment>,
 }
 
 impl Session {
-    /// A session that begins now. `random` spreads attempts to connect; `is_restarted` tells that this side kept its
-    /// routes in the kernel since an earlier session.
+    /// Creates a session that starts at `now`. `random` seeds the timer jitter. `is_restarted` is true if this side has kept
+    /// its routes in the kernel since an earlier session.
     pub fn new(config: SessionConfig, is_restarted: bool, random: u64, now: Moment) -> Session {
         let connect_at = (!config.is_passive).then_some(now);
         Session {
@@ -120,17 +126,18 @@ impl Session {
         }
     }
 
-    /// The configuration that it was made with.
+    /// Returns the session's configuration.
     pub fn config(&self) -> &SessionConfig {
         &self.config
     }
 
-    /// Changes for how many seconds each side keeps the other's routes, from the next connection on: only OPEN tells the peer.
+    /// Sets the graceful restart time, in seconds. It takes effect with the next connection, because it is only sent in the
+    /// OPEN.
     pub fn set_restart_time(&mut self, seconds: u16) {
         self.config.restart_time = seconds;
     }
 
-    /// How far it is.
+    /// Returns the session's state, which is that of its most advanced connection if it has any.
     pub fn state(&self) -> State {
         let furthest = self.connections.values().map(|connection| connection.state).max();
         furthest.unwrap_or(match (self.is_connecting, self.config.is_passive) {
@@ -140,23 +147,23 @@ impl Session {
         })
     }
 
-    /// Why it ended last, or why it does not come up.
+    /// Returns why the session last ended, or why it cannot be established.
     pub fn last_error(&self) -> Option<&str> {
         self.last_error.as_deref()
     }
 
-    /// When [`Session::tick`] is due.
+    /// Returns the time at which [`Session::tick`] must be called next.
     pub fn deadline(&self) -> Option<Moment> {
         let timers = self.connections.values().flat_map(|it| [it.hold_at, it.keepalive_at, it.yields_until]);
         timers.chain([self.connect_at]).flatten().min()
     }
 
-    /// Returns what the session asks for and reports, in order.
+    /// Removes and returns the pending actions and events, in order.
     pub fn take_outputs(&mut self) -> Vec<SessionOutput> {
         mem::take(&mut self.outputs)
     }
 
-    /// Does what is due by time.
+    /// Handles expired connect, hold and keepalive timers.
     pub fn tick(&mut self, now: Moment) {
         let is_due = |at: Option<Moment>| at.is_some_and(|at| at <= now);
         if is_due(self.connect_at) {
@@ -183,12 +190,13 @@ impl Session {
         self.read_on(now);
     }
 
-    /// Takes in what happened.
+    /// Processes a connection event or received bytes.
     pub fn handle(&mut self, input: SessionInput<'_>, now: Moment) {
         match input {
             SessionInput::Connected(id) => {
                 (self.is_connecting, self.connect_at) = (false, None);
-                // Where the peer was faster, this one would only collide. And the peer might take it for a restart.
+                // If the peer's connection was faster, this one would only collide with it. The peer might also mistake it for
+                // a restart.
                 if self.state() >= State::OpenConfirm {
                     self.outputs.push(SessionOutput::Close(id));
                 } else {
@@ -216,23 +224,23 @@ impl Session {
         }
     }
 
-    /// Plans the next attempt to connect for this moment, however long it would have waited: the peer can be reached again.
+    /// Schedules the next connection attempt for `at`, and resets the backoff. Call this when the peer becomes reachable again.
     pub fn connect(&mut self, at: Moment) {
         if self.config.is_passive || self.is_refused(at) || !self.connections.is_empty() {
             return;
         }
-        // In place of an attempt under way, which the kernel may repeat only after seconds.
+        // Replace any attempt in progress, because the kernel may wait seconds before it retransmits the SYN.
         (self.is_connecting, self.connect_at, self.retry) = (false, Some(at), RETRY.0);
     }
 
-    /// Ends the session with a reason; it begins again by itself.
+    /// Closes all connections with a Cease notification. The session then reconnects automatically.
     pub fn reset(&mut self, reason: Cease, now: Moment) {
         for id in self.connections.keys().copied().collect::<Vec<_>>() {
             self.refuse(id, &Notification::cease(reason), now);
         }
     }
 
-    /// Ends the session with a peer that announces more prefixes than these, and leaves it alone for a while.
+    /// Ends the session because the peer announced more than `max_prefixes` prefixes, and blocks new connections for `PENALTY`.
     pub fn penalize(&mut self, max_prefixes: usize, now: Moment) {
         self.reset(Cease::MaxPrefixes, now);
         self.last_error = Some(format!("it announces more prefixes than the {max_prefixes} allowed"));
@@ -240,12 +248,12 @@ impl Session {
         self.connect_at = self.connect_at.map(|_| now + PENALTY);
     }
 
-    /// Ends the session for good. With a reason the peer removes the routes of this side; without one it keeps them, if both
-    /// agreed on that.
+    /// Ends the session permanently. With a reason, the peer is notified and removes this side's routes. Without one, the peer
+    /// keeps the routes if graceful restart was negotiated.
     pub fn stop(&mut self, reason: Option<Cease>) {
         for id in self.connections.keys().copied().collect::<Vec<_>>() {
             if let Some(reason) = reason {
-                // Only a hard reset ends the routes where both sides keep them else (RFC 8538, section 3.1).
+                // If both sides keep routes after a NOTIFICATION, only a hard reset removes them (RFC 8538, section 3.1).
                 let farewell = if self.survives_notifications(id) {
                     Notification::hard_reset(reason)
                 } else {
@@ -271,7 +279,7 @@ impl Session {
         self.try_again(now);
     }
 
-    /// Plans the next attempt, each after twice the time.
+    /// Schedules the next connection attempt, with exponential backoff.
     fn try_again(&mut self, now: Moment) {
         if self.config.is_passive || !self.connections.is_empty() || self.is_connecting {
             return;
@@ -280,9 +288,10 @@ impl Session {
         self.retry = (self.retry * 2).min(RETRY.1);
     }
 
-    /// What part of a time to wait, from 75 % to all of it, so that sessions do not act in step (section 10).
+    /// Returns a random percentage from 75 to 100, as jitter that keeps the timers of sessions from synchronizing (RFC 4271,
+    /// section 10).
     fn random_percent(&mut self) -> u32 {
-        // Xorshift: it need not be unpredictable.
+        // Xorshift is good enough, because jitter does not need to be unpredictable.
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;
         self.random ^= self.random << 17;
@@ -359,7 +368,7 @@ impl Session {
         }
     }
 
-    /// Reads what has waited for another connection, if it need not wait any more.
+    /// Retries the OPEN messages whose processing was delayed because of a possible collision.
     fn read_on(&mut self, now: Moment) {
         let waiting = self.connections.iter().filter(|(_, it)| it.yields_until.is_some()).map(|(id, _)| *id);
         for id in waiting.collect::<Vec<_>>() {
@@ -375,7 +384,7 @@ impl Session {
         match (frame.message, connection.state) {
             (Message::Notification, _) => {
                 let reason = Notification::decode(frame.body);
-                // RFC 8538: only a hard reset ends the routes, too.
+                // If both sides support RFC 8538, the peer's routes are kept unless the NOTIFICATION is a hard reset.
                 let restart = self.agreed(id).filter(|_| !reason.is_hard_reset());
                 let keeps = restart.is_some_and(|restart| restart.notification);
                 self.outputs.push(SessionOutput::Close(id));
@@ -419,16 +428,17 @@ impl Session {
         }
     }
 
-    /// Ends a connection with a reason that the peer is told.
+    /// Sends a NOTIFICATION, and closes the connection.
     fn refuse(&mut self, id: ConnectionId, reason: &Notification, now: Moment) {
         self.outputs.push(SessionOutput::Send(id, Message::Notification.encode(&reason.encode())));
         self.outputs.push(SessionOutput::Close(id));
-        // RFC 8538 would keep the routes of a peer whose hold time runs out. But one that only restarts closes its
-        // connections: this one is dead, or cut off.
+        // Do not keep the peer's routes, although RFC 8538 would after the hold timer expires. A peer that is only restarting
+        // closes its connections, so a silent peer is dead or unreachable.
         self.lose(id, &self.own_reason(reason), false, now);
     }
 
-    /// Forgets a connection that is closed, and reports the end of the session if it was that one's.
+    /// Removes a closed connection. If it was the established one, reports that the session is down. If `keeps` is true, the
+    /// peer's routes are kept as negotiated for graceful restart.
     fn lose(&mut self, id: ConnectionId, reason: &str, keeps: bool, now: Moment) {
         let restart = self.agreed(id).filter(|_| keeps);
         let keeps_routes = restart.map(|restart| Duration::from_secs(restart.seconds.into()));
@@ -436,7 +446,8 @@ impl Session {
         if connection.state == State::Established {
             self.outputs.push(SessionOutput::Down(Down { reason: reason.into(), keeps_routes }));
         }
-        // After an error BIRD closes further connections for a minute or more, and does not repeat why.
+        // Keep the more specific error. After an error, BIRD closes new connections for a minute or more without repeating the
+        // reason.
         let says_less = reason == CLOSED && self.is_notified;
         if self.state() != State::Established && !says_less {
             (self.last_error, self.is_notified) = (Some(reason.into()), reason != CLOSED);

@@ -1,4 +1,4 @@
-//! The files that people hand in. All are read and checked before anything is sent.
+//! Reads the manifest files that the user supplies. All files are read and checked before anything is sent to the agent.
 
 use std::fs::{self, File};
 use std::io::{self, IsTerminal, Read};
@@ -10,42 +10,43 @@ use thiserror::Error;
 use crate::input::manifest::{self, Manifest, Reading, Surveyed};
 use crate::output::say;
 
-/// The longest file that is read: 32 MiB. Objects for Tartan often stand among much larger ones.
+/// Maximum size of an input file: 32 MiB. Tartan's objects often share a file with much larger objects.
 const MAX_FILE: usize = 32 << 20;
 
-/// What is wrong with the input, a line for each file.
+/// An error in the input files, with one line for each invalid file.
 #[derive(Debug, Error)]
 pub(crate) enum BadInput {
-    /// Of objects that were to be sent.
+    /// Errors in objects that would have been sent to the agent.
     #[error("{}\nnothing was sent to the agent; correct this and try again", .0.join("\n"))]
     Objects(Vec<String>),
-    /// Of files that are only read.
+    /// Errors in files that are only read locally.
     #[error("{0}")]
     File(String),
 }
 
-/// Every object in these files; of folders in their files, by name, not in folders within. Objects that are not for Tartan are
-/// passed over and named on standard error, unless reading is strict.
+/// Returns every object in these files and directories. A directory's files are read in name order, without subdirectories.
+/// Unless `how.strict` is set, objects that are not for Tartan are skipped and reported on standard error.
 ///
 /// # Errors
-/// With what is wrong in all of them.
+/// Fails if any file is invalid. The error covers all invalid files.
 pub(crate) fn read(paths: &[PathBuf], how: &Reading) -> Result<Vec<Object>, BadInput> {
     read_all(paths, how).map(|all| all.objects).map_err(BadInput::Objects)
 }
 
-/// The same for questions that no agent is asked. Workloads stand for their pods.
+/// Returns every object in these files and directories, for commands that run without an agent. Each workload is read as one
+/// pod.
 ///
 /// # Errors
-/// With what is wrong in all of them.
+/// Fails if any file is invalid. The error covers all invalid files.
 pub(crate) fn read_offline(paths: &[PathBuf]) -> Result<Vec<Object>, BadInput> {
     let how = Reading { as_pods: true, ..Reading::default() };
     read_all(paths, &how).map(|all| all.objects).map_err(|wrong| BadInput::File(wrong.join("\n")))
 }
 
-/// The same, and everything in the files as it is written, also what is not for Tartan.
+/// Reads files as [`read_offline`] does, and also keeps every document as written, including those that are not for Tartan.
 ///
 /// # Errors
-/// With what is wrong in all of them.
+/// Fails if any file is invalid. The error covers all invalid files.
 pub(crate) fn read_with_documents(paths: &[PathBuf]) -> Result<Manifest, BadInput> {
     let how = Reading { as_pods: true, keeps_documents: true, ..Reading::default() };
     read_all(paths, &how).map_err(|wrong| BadInput::File(wrong.join("\n")))
@@ -54,7 +55,7 @@ pub(crate) fn read_with_documents(paths: &[PathBuf]) -> Result<Manifest, BadInpu
 /// Returns every object in a file or folder, of whatever kind, including those that `apply` would reject.
 ///
 /// # Errors
-/// If a file cannot be read, or is not YAML or JSON.
+/// Fails if a file cannot be read, or is not YAML or JSON.
 pub(crate) fn survey(path: &Path) -> Result<Vec<Surveyed>, BadInput> {
     let how = Reading { surveys: true, in_folder: path.is_dir(), ..Reading::default() };
     let mut all = Vec::new();
@@ -80,7 +81,8 @@ fn read_all(paths: &[PathBuf], how: &Reading) -> Result<Manifest, Vec<String>> {
                         let but = if how.keeps_documents { ", except for service mesh settings" } else { "" };
                         others.push(format!("{name}: skipped {kinds}{but}"));
                     }
-                    // In a folder, one file for others among several is no mistake, and a cluster may have none of what was asked.
+                    // A file with only other programs' objects is an error, unless it was found in a directory. An empty list
+                    // is not an error: it may be the result of a cluster query that matched nothing.
                     if count == 0 && !manifest.skipped.is_empty() && !is_folder {
                         wrong.push(manifest.nothing_in(&name));
                     }
@@ -117,7 +119,7 @@ fn parse(path: &Path, how: &Reading) -> Result<(String, Manifest), String> {
     Ok((name, manifest))
 }
 
-/// The files that a path stands for.
+/// Expands a path to a list of files: the path itself, or the YAML and JSON files in a directory.
 fn sources(path: &Path) -> Vec<Result<PathBuf, String>> {
     if path == Path::new("-") || !path.is_dir() {
         return vec![Ok(path.into())];
@@ -141,7 +143,7 @@ fn in_folder(folder: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// A file's name for messages, and its text, in whichever Unicode encoding it is.
+/// Reads a file in UTF-8 or UTF-16, or standard input for `-`. Returns the name to use in messages, and the text.
 pub(crate) fn text(path: &Path) -> Result<(String, String), String> {
     let limit = MAX_FILE as u64 + 1;
     let mut bytes = Vec::new();
@@ -166,7 +168,8 @@ pub(crate) fn text(path: &Path) -> Result<(String, String), String> {
     }
 }
 
-/// The text of a file in UTF-8 or UTF-16, without its byte-order mark (YAML 1.2.2, section 5.2). Else the line that is no text.
+/// Decodes UTF-8 or UTF-16, and removes the byte-order mark (YAML 1.2.2, section 5.2). On failure, returns the number of the
+/// invalid line (always 1 for UTF-16).
 fn decode(bytes: Vec<u8>) -> Result<String, usize> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes.as_chunks();
@@ -177,7 +180,7 @@ fn decode(bytes: Vec<u8>) -> Result<String, usize> {
     match bytes.as_slice() {
         [0xff, 0xfe, text @ ..] => utf16(text, u16::from_le_bytes),
         [0xfe, 0xff, text @ ..] => utf16(text, u16::from_be_bytes),
-        // Without a mark the first character tells: it is ASCII.
+        // Without a byte-order mark, the first characters are assumed to be ASCII, so their zero bytes reveal the encoding.
         [first, 0, _, 0, ..] if *first != 0 => utf16(&bytes, u16::from_le_bytes),
         [0, first, 0, _, ..] if *first != 0 => utf16(&bytes, u16::from_be_bytes),
         [0xef, 0xbb, 0xbf, text @ ..] => utf8(text.to_vec()),
@@ -201,14 +204,14 @@ mod tests {
 
     use super::*;
 
-    /// What a sample in `tests/manifests` means to Kubernetes.
+    /// The objects that Kubernetes reads from a sample in `tests/manifests`, and the kinds that are skipped.
     #[derive(Deserialize)]
     struct Expected {
         objects: Vec<Value>,
         skipped: BTreeMap<String, usize>,
     }
 
-    /// An object without what a server adds of its own accord, and without notes.
+    /// Normalizes an object for comparison: removes annotations, empty maps, and the defaults that an API server adds.
     fn essence(mut object: Value) -> Value {
         let is_empty = |value: &Value| value.as_object().is_some_and(Map::is_empty);
         if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
@@ -226,7 +229,7 @@ mod tests {
         if let Some(object) = object.as_object_mut() {
             object.retain(|_, value| !is_empty(value));
         }
-        // A range of one port is a port.
+        // A range of one port is equivalent to that port.
         for direction in ["ingress", "egress"] {
             let rules = object.pointer_mut(&format!("/spec/{direction}")).and_then(Value::as_array_mut);
             let ports =

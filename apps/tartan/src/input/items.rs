@@ -11,7 +11,7 @@ use tartan_objects::object;
 /// Part of a file that can be parsed by itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Part<'a> {
-    /// The number of lines before it.
+    /// Number of lines in the file before this part.
     pub(crate) offset: u64,
     pub(crate) text: Cow<'a, str>,
 }
@@ -23,12 +23,12 @@ struct List {
 }
 
 impl Part<'_> {
-    /// Moves it by the number of lines before the text that it is part of.
+    /// Returns this part with `offset` added to its line offset. `offset` is the number of lines before the enclosing text.
     pub(crate) fn behind(&self, offset: u64) -> Part<'_> {
         Part { offset: self.offset + offset, text: Cow::Borrowed(&self.text) }
     }
 
-    /// Adds the kind to the text of an object that lacks it.
+    /// Adds `apiVersion` and `kind` to the text of an object that lacks them.
     pub(crate) fn of_kind(&self, version: &str, kind: &str) -> Part<'static> {
         let words = self.text.trim_start();
         let indent = self.text.get(..self.text.len() - words.len()).unwrap_or_default();
@@ -41,8 +41,8 @@ impl Part<'_> {
     }
 }
 
-/// The values of a text of JSON, which may have several, one behind the other; none of another text. Tabs, which YAML does not take
-/// everywhere, become spaces.
+/// Splits a text of one or more concatenated JSON values into those values. Returns an empty list if the text is not JSON. Tabs
+/// become spaces, because YAML does not allow tabs everywhere.
 pub(crate) fn of_json(text: &str) -> Vec<Part<'_>> {
     let mut parts = Vec::new();
     if !text.trim_start().starts_with(['{', '[']) {
@@ -63,26 +63,26 @@ pub(crate) fn of_json(text: &str) -> Vec<Part<'_>> {
     parts
 }
 
-/// Whether a text is a list without any key.
+/// Returns true if the text is a top-level YAML or JSON array.
 pub(crate) fn is_array(text: &str) -> bool {
     let mut lines = text.lines().map(str::trim_start);
     let first = lines.find(|line| !line.is_empty() && !line.starts_with('#')).unwrap_or_default();
     first.starts_with("- ") || first.starts_with('[')
 }
 
-/// Returns the objects of a list without any key.
+/// Returns the objects of a top-level array.
 ///
 /// # Errors
-/// When it is no YAML.
+/// Fails if the text is not a valid YAML array.
 pub(crate) fn of_array(text: &str) -> Result<Vec<Part<'_>>, Error> {
     let items: Vec<Spanned<IgnoredAny>> = object::from_yaml(text)?;
     Ok(cut(text, &items))
 }
 
-/// Returns the objects below the key `items`.
+/// Returns the objects under the key `items`.
 ///
 /// # Errors
-/// When it is no YAML, or `items` is no list.
+/// Fails if the text is not valid YAML, or `items` is not a list.
 pub(crate) fn of_list(text: &str) -> Result<Vec<Part<'_>>, Error> {
     let List { items } = object::from_yaml(text)?;
     Ok(cut(text, &items.unwrap_or_default()))
@@ -101,7 +101,7 @@ fn part(text: &str, at: Location) -> Option<Part<'_>> {
     Some(Part { offset: at.line().saturating_sub(1), text: format!("{}{item}", " ".repeat(indent)).into() })
 }
 
-/// The first line, and those behind it that are not further left.
+/// Returns the first line, and the following lines that are indented by at least `indent` or are blank or comments.
 fn indented(text: &str, indent: usize) -> &str {
     let is_within = |line: &str| {
         let words = line.trim_start_matches(' ');
@@ -113,7 +113,7 @@ fn indented(text: &str, indent: usize) -> &str {
     text.get(..length).unwrap_or(text)
 }
 
-/// Up to the bracket that closes the first one.
+/// Returns the text up to and including the bracket that closes the first opening bracket.
 fn in_brackets(text: &str) -> &str {
     let (mut depth, mut quote, mut is_escaped, mut is_comment, mut before) =
         (0_usize, None, false, false, ' ');
@@ -124,7 +124,7 @@ fn in_brackets(text: &str) -> &str {
             (Some('"'), '\\') => is_escaped = true,
             (Some(open), _) if c == open => quote = None,
             (Some(_), _) => {}
-            // Within a word it is a part of it.
+            // A quote character inside a word does not start a string.
             (None, '"' | '\'') if !before.is_alphanumeric() => quote = Some(c),
             (None, '#') if before.is_whitespace() => is_comment = true,
             (None, '{' | '[') => depth += 1,

@@ -1,4 +1,4 @@
-//! Kinds that Tartan does not read, but must not skip in silence: misspelled ones, and policies of other products.
+//! Kinds that Tartan does not read, but must not skip silently: misspelled kinds, and policies of other products.
 
 use tartan_objects::object::{ObjectKind, PolicyObjectKind};
 
@@ -7,7 +7,8 @@ const USE_POLICY: &str =
 const USE_AUTHORIZATION: &str =
     "this kind belongs to another product; Tartan enforces only Istio's AuthorizationPolicy";
 
-/// Kinds that restrict traffic elsewhere, by their group and the end of their name, and what to use instead.
+/// Kinds that restrict traffic in other products: the suffix of the API group, the suffix of the kind, and advice on what to
+/// use instead.
 const RESTRICTING: [(&str, &str, &str); 7] = [
     ("", "NetworkPolicy", USE_POLICY),
     ("cilium.io", "EgressGatewayPolicy", USE_POLICY),
@@ -35,8 +36,8 @@ pub(crate) fn replacement(api_version: Option<&str>, kind: &str) -> Option<&'sta
     RESTRICTING.iter().find(fits).map(|(.., advice)| *advice)
 }
 
-/// The kind that was probably meant by an object that Tartan does not know: its name and its group are each a known kind's, or
-/// a typing mistake away from them.
+/// Returns the known kind that an unknown kind is probably a misspelling of. Both the name and the API group must equal those
+/// of the known kind, or differ only by a typing mistake.
 pub(crate) fn misspelling_of(api_version: Option<&str>, kind: &str) -> Option<ObjectKind> {
     if LOOKALIKES.contains(&kind) {
         return None;
@@ -59,7 +60,7 @@ pub(crate) fn misspelling_of(api_version: Option<&str>, kind: &str) -> Option<Ob
         let is_of_group = api_version.is_none_or(|version| {
             let other = group(version).trim_start_matches("crd.");
             let is_policy = name.ends_with("policy");
-            // Policies are often written with the version of Pods, or without one.
+            // Users often give a policy the core `apiVersion` (`v1`), or omit it.
             other == own
                 || !own.is_empty() && is_close(other, own, 2)
                 || is_policy
@@ -78,7 +79,7 @@ fn is_close(one: &str, other: &str, allowed: usize) -> bool {
     one.len().abs_diff(other.len()) <= allowed && strsim::osa_distance(one, other) <= allowed
 }
 
-/// The group of an API version; empty for the core group.
+/// Returns the API group of an `apiVersion`, or an empty string for the core group.
 fn group(api_version: &str) -> &str {
     match api_version.split_once('/') {
         Some((group, _)) => group,

@@ -14,10 +14,10 @@ struct KubernetesNode {
     metadata: ClusterMeta,
 }
 
-/// Returns the name, labels and addresses of Kubernetes' Node as Calico's Node.
+/// Converts a Kubernetes Node to a Calico Node with the same name, labels and addresses.
 ///
 /// # Errors
-/// If the Node's `metadata` is not valid.
+/// Fails if the Node's `metadata` is not valid.
 pub(crate) fn from_kubernetes(text: &str) -> Result<CalicoNode, Error> {
     let KubernetesNode { metadata } = object::from_yaml(text)?;
     let spec = CalicoNodeSpec { addresses: addresses(text), ..CalicoNodeSpec::default() };
@@ -31,7 +31,7 @@ pub(crate) fn addresses(text: &str) -> Vec<IpAddr> {
     let lists =
         ["/status/addresses", "/spec/addresses"].map(|path| node.pointer(path).and_then(Value::as_array));
     let is_internal = |entry: &&Value| entry.get("type").is_none_or(|kind| kind != "ExternalIP");
-    // Calico appends the length of the subnet to some addresses.
+    // Calico appends the prefix length to some addresses.
     let address = |entry: &Value| entry.get("address")?.as_str()?.split('/').next()?.parse().ok();
     lists.into_iter().flatten().flatten().filter(is_internal).filter_map(address).collect()
 }

@@ -1,4 +1,5 @@
-//! Texts as people keep them: several kinds of objects mixed, lists, JSON in a row. What is not for Tartan is passed over.
+//! Parses manifests, which may contain mixed kinds, lists, and concatenated JSON values. Objects that are not for Tartan are
+//! skipped.
 
 use std::collections::BTreeMap;
 
@@ -16,45 +17,45 @@ use crate::input::kinds;
 use crate::input::listed_node;
 use crate::input::workload;
 
-/// How deep lists may be within lists.
+/// Maximum nesting depth of lists.
 const MAX_DEPTH: u8 = 8;
 
-/// How texts are read.
+/// Options for reading manifests.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Reading {
-    /// The namespace of objects that name none.
+    /// Namespace for objects that do not specify one.
     pub(crate) namespace: Option<Name>,
-    /// Objects of other kinds are errors.
+    /// Whether objects of kinds that Tartan does not use are errors.
     pub(crate) strict: bool,
-    /// The text is one of a folder's, where files without any object are usual, too (Kustomize, Helm).
+    /// True if the file was found in a directory, where files without any object are common (Kustomize, Helm).
     pub(crate) in_folder: bool,
-    /// Workloads stand for a pod, pods on their node's network are left out, and Kubernetes' Nodes are read.
+    /// Whether to read each workload as one pod, skip `hostNetwork` pods, and read Kubernetes Nodes.
     pub(crate) as_pods: bool,
-    /// Everything is also kept as it is written, whoever it is for. It need not be an object.
+    /// Whether to also keep every document as written, even if it is not for Tartan or is not an object.
     pub(crate) keeps_documents: bool,
-    /// Nothing is refused or warned about. Every object goes into [`Manifest::surveyed`] instead.
+    /// Whether to collect every object in [`Manifest::surveyed`] instead of rejecting invalid objects or warning about them.
     pub(crate) surveys: bool,
     /// The budget for alias expansion, shared by all files of a command.
     pub(crate) aliases: AliasBudget,
 }
 
-/// What a text holds.
+/// The parsed contents of a manifest.
 #[derive(Debug, Default)]
 pub(crate) struct Manifest {
     pub(crate) objects: Vec<Object>,
-    /// How many objects of each other kind were passed over.
+    /// Number of skipped objects, by kind.
     pub(crate) skipped: BTreeMap<String, usize>,
-    /// Keys that have no effect, each with its place and what to do.
+    /// Warnings about keys and kinds that have no effect, each with its position and advice.
     pub(crate) warnings: Vec<String>,
-    /// Everything as it is written, each part of a list by itself, if [`Reading::keeps_documents`] says so.
+    /// Every document as written, with one entry for each list item. Filled only if [`Reading::keeps_documents`] is set.
     pub(crate) documents: Vec<(Value, Source)>,
-    /// Every object of any kind, if [`Reading::surveys`] says so.
+    /// Every object of any kind. Filled only if [`Reading::surveys`] is set.
     pub(crate) surveyed: Vec<Surveyed>,
-    /// There was a list, also if nothing is in it.
+    /// True if the text contained a list, even an empty one.
     pub(crate) has_list: bool,
 }
 
-/// An object as it is written, and what Tartan makes of it.
+/// An object as written, and the result of parsing it.
 #[derive(Debug)]
 pub(crate) struct Surveyed {
     pub(crate) written: Value,
@@ -62,7 +63,7 @@ pub(crate) struct Surveyed {
     pub(crate) read: Option<Result<Object, String>>,
 }
 
-/// As much of an object as tells what to do with it.
+/// The fields of an object that decide how to read the rest of it.
 #[derive(Debug, Default, Deserialize)]
 struct Head {
     #[serde(default, rename = "apiVersion")]
@@ -81,10 +82,10 @@ struct HeadMetadata {
     namespace: Option<String>,
 }
 
-/// Reads every object in a text that is for Tartan.
+/// Parses a manifest, and returns the objects that are for Tartan.
 ///
 /// # Errors
-/// With what is wrong, and where.
+/// Fails if the text is invalid. The message gives the position and the reason.
 pub(crate) fn read(file: &str, text: &str, how: &Reading) -> Result<Manifest, String> {
     let mut manifest = Manifest::default();
     let is_json = text.trim_start().starts_with(['{', '[', '/']);
@@ -115,7 +116,7 @@ pub(crate) fn read(file: &str, text: &str, how: &Reading) -> Result<Manifest, St
 }
 
 impl Manifest {
-    /// Says that a file holds nothing for Tartan.
+    /// Returns the error message for a file that has no objects for Tartan.
     pub(crate) fn nothing_in(&self, file: &str) -> String {
         format!(
             "{file}: no objects of a kind that Tartan uses: found {}; this release supports {}",
@@ -125,7 +126,7 @@ impl Manifest {
     }
 }
 
-/// Kinds with their numbers, in words.
+/// Formats kinds with their counts, such as `ConfigMap, 2 Deployment`.
 pub(crate) fn counted(kinds: &BTreeMap<String, usize>) -> String {
     let all =
         kinds.iter().map(|(kind, count)| if *count == 1 { kind.clone() } else { format!("{count} {kind}") });
@@ -133,7 +134,7 @@ pub(crate) fn counted(kinds: &BTreeMap<String, usize>) -> String {
 }
 
 impl Manifest {
-    /// Adds what a part of a text holds: an object, or those of a list.
+    /// Adds the object in `part` to the manifest, or all its items if `part` is a list.
     fn add(&mut self, file: &str, part: &Part<'_>, how: &Reading, depth: u8) -> Result<(), String> {
         let first = part.offset + 1;
         if depth > MAX_DEPTH {
@@ -167,7 +168,7 @@ impl Manifest {
             return Ok(());
         }
         if how.keeps_documents {
-            // What is no YAML is refused below, if it is for Tartan.
+            // Ignore invalid YAML here. It is rejected below if the object is for Tartan.
             let value = object::from_yaml(&part.text);
             self.documents.extend(value.ok().map(|value| (value, Source::new(file, first))));
         }
@@ -209,7 +210,8 @@ impl Manifest {
             return Ok(());
         }
         let objects = match objects_of(file, part, &head, how) {
-            // Only policies that name a Service need it, and files of applications also have parts of some, such as patches.
+            // An invalid Service is only a warning: only policies that name a Service need it, and application manifests often
+            // contain partial Services, such as patches.
             Err(reason) if !how.strict && head.is_service() => {
                 self.warnings.push(format!("{reason}; skipped this Service"));
                 *self.skipped.entry("Service".into()).or_default() += 1;
@@ -231,7 +233,7 @@ impl Manifest {
     }
 }
 
-/// Reads the objects of a part that is for Tartan.
+/// Parses the objects in a part whose kind Tartan uses.
 fn objects_of(file: &str, part: &Part<'_>, head: &Head, how: &Reading) -> Result<Vec<Object>, String> {
     let objects = object::parse(file, &part.text).map_err(|error| {
         let error = match error {
@@ -251,7 +253,7 @@ fn objects_of(file: &str, part: &Part<'_>, head: &Head, how: &Reading) -> Result
 }
 
 impl Head {
-    /// The items of a list; None of what is none.
+    /// Returns the items of a list, or `None` if the document is not a list.
     fn items<'a>(&self, text: &'a str) -> Option<Result<Vec<Part<'a>>, serde_saphyr::Error>> {
         let kind = self.kind.as_deref().unwrap_or_default();
         if kind.is_empty() && items::is_array(text) {
@@ -262,7 +264,7 @@ impl Head {
         is_list.then(|| items::of_list(text))
     }
 
-    /// An item that does not name its kind is of the list's, as servers answer.
+    /// Gives an item without a kind the list's item kind (`Pod` for `PodList`). API servers omit the kind from list items.
     fn name_kind<'a>(&self, item: Part<'a>) -> Part<'a> {
         let kind = self.kind.as_deref().and_then(|kind| kind.strip_suffix("List")).unwrap_or_default();
         let own: Head = object::from_yaml(&item.text).unwrap_or_default();
@@ -297,7 +299,7 @@ impl Head {
         ObjectKind::of(self.api_version.as_deref(), kind) == Some(SERVICE)
     }
 
-    /// The kind, behind it the group if another has a kind of this name.
+    /// Returns the kind for messages, followed by its `apiVersion` if Tartan has a kind with the same name.
     fn full_kind(&self) -> String {
         let kind = short(self.kind.as_deref().unwrap_or_default());
         match (known(&kind), &self.api_version) {
@@ -310,18 +312,18 @@ impl Head {
 const TEMPLATE: &str =
     "this is a template (it contains `{{`); render it first, for example with `helm template`";
 
-/// Whether a program such as Helm fills something in on a line.
+/// Returns true if the given line has a template placeholder (`{{`), as used by Helm.
 fn has_placeholder(text: &str, line: u64) -> bool {
     let line = usize::try_from(line).ok().and_then(|line| text.lines().nth(line.checked_sub(1)?));
     line.is_some_and(|line| line.contains("{{"))
 }
 
-/// The kind of an object whose text is no YAML, such as a template's.
+/// Returns the value of the `kind:` line, for text that is not valid YAML, such as a template.
 fn written_kind(text: &str) -> Option<String> {
     text.lines().find_map(|line| Some(line.strip_prefix("kind:")?.trim().to_owned()))
 }
 
-/// The kind of this name, if Tartan has one.
+/// Returns Tartan's kind with this name, if there is one.
 fn known(kind: &str) -> Option<ObjectKind> {
     ObjectKind::of(None, kind)
 }
@@ -330,7 +332,7 @@ fn short(text: &str) -> String {
     text.chars().filter(|c| !c.is_control()).take(64).collect()
 }
 
-/// An object that names no namespace is in the one that was asked for.
+/// Puts an object without a namespace into the namespace given with `-n`. Fails if the object specifies a different namespace.
 fn in_namespace(mut object: Object, head: &Head, how: &Reading) -> Result<Object, String> {
     let Some(wanted) = &how.namespace else { return Ok(object) };
     let written = head.metadata.as_ref().and_then(|metadata| metadata.namespace.as_deref());
@@ -347,13 +349,13 @@ fn in_namespace(mut object: Object, head: &Head, how: &Reading) -> Result<Object
     }
 }
 
-/// The message of an error in a part of a file.
+/// Formats a YAML error in `part`, with its line and column in the whole file.
 fn located(file: &str, part: &Part<'_>, error: &serde_saphyr::Error) -> String {
     let (line, column) = error.location().map_or((1, 1), |at| (at.line(), at.column()));
     format!("{file}:{}:{column}: {}", part.offset + line, object::reason(&error.to_string()))
 }
 
-/// The message of an error in a document that begins behind so many lines.
+/// Formats an error in a document that starts after `offset` lines, with its line number in the whole file.
 fn moved(error: ObjectError, offset: u64) -> String {
     let moved = match error {
         ObjectError::Text { file, line, column, reason } => {
@@ -425,7 +427,7 @@ mod tests {
         let wrong = loose("kind: List\nitems:\n- {kind: NetworkPolicy, metadata: {name: bad}, spec: 7}\n")
             .unwrap_err();
         assert!(wrong.starts_with("a.yaml:3:"), "{wrong}");
-        // The text of a list that is no YAML.
+        // A list that is not valid YAML.
         let wrong = loose("kind: List\nitems:\n- kind: Pod\n   metadata: {name: bad}\n").unwrap_err();
         assert!(wrong.starts_with("a.yaml:4:12: "), "{wrong}");
     }

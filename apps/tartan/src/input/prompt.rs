@@ -1,4 +1,4 @@
-//! Asks before a destructive command, if a user sits at a terminal. Scripts are never asked.
+//! Asks for confirmation before a destructive command, if it runs in a terminal. Scripts are never prompted.
 
 use std::io::{self, IsTerminal};
 
@@ -6,19 +6,20 @@ use anyhow::{Context, Result, bail};
 
 use crate::output::{say, say_part};
 
-/// Whether to ask the user.
+/// A confirmation prompt. It is active only in a terminal, and only without `--yes`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Prompt {
     is_active: bool,
 }
 
 impl Prompt {
-    /// `yes` is the flag `--yes`.
+    /// Creates a prompt. `yes` is the value of the `--yes` flag.
     pub(crate) fn new(yes: bool) -> Prompt {
         Prompt { is_active: !yes && io::stdin().is_terminal() && io::stderr().is_terminal() }
     }
 
-    /// Shows what `consequence` returns, if anything, and waits for the user's consent.
+    /// Prints the text that `consequence` returns, and asks the user to confirm. Does nothing if it returns `None` or the
+    /// prompt is inactive.
     ///
     /// # Errors
     /// Fails if the user declines.

@@ -1,4 +1,4 @@
-//! Reads collected flow records, one line at a time, because their files can be much larger than the memory.
+//! Reads collected flow records one line at a time, because the files can be much larger than the available memory.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
@@ -12,7 +12,7 @@ use crate::output::say;
 
 const MAX_LINE: u64 = 1 << 20;
 
-/// Adds the records of a file. A line that was cut short, as by a full disk, is skipped with a warning.
+/// Adds the flow records in a file to `collected`. A truncated line, for example from a full disk, is skipped with a warning.
 ///
 /// # Errors
 /// Fails if the file cannot be read, or has any other line that is not a record.

@@ -2,9 +2,10 @@
 
 use tartan_api::rpc::Failure;
 
-/// Returns `; did you mean NAME?` for the closest of the known names, or nothing if none is close.
+/// Returns `; did you mean NAME?` for the closest of the known names, or an empty string if none is close.
 pub(crate) fn did_you_mean<T: AsRef<str>>(typed: &str, known: impl IntoIterator<Item = T>) -> String {
-    // The namespace must not make two short names look alike.
+    // Compute the allowed number of edits without the namespace, so that a long namespace does not make two short names look
+    // alike.
     let allowed = (typed.rsplit('/').next().unwrap_or(typed).len() / 3).clamp(1, 3);
     let distance = |name: &str| match name.rsplit('/').next() == typed.rsplit('/').next() {
         true => 1,
@@ -18,7 +19,7 @@ pub(crate) fn did_you_mean<T: AsRef<str>>(typed: &str, known: impl IntoIterator<
     closest.map(|(_, name)| format!("; did you mean {}?", name.as_ref())).unwrap_or_default()
 }
 
-/// Replaces the advice in an agent's error by a suggestion, unless that is empty.
+/// Replaces the advice in an agent's error (the text from the first `;`) with `suggestion`, unless `suggestion` is empty.
 pub(crate) fn with_suggestion(mut error: anyhow::Error, suggestion: &str) -> anyhow::Error {
     if let Some(Failure { message, .. }) = error.downcast_mut().filter(|_| !suggestion.is_empty()) {
         message.truncate(message.find(';').unwrap_or(message.len()));

@@ -3,12 +3,12 @@
 use tartan_objects::network::Preset;
 use thiserror::Error;
 
-/// Words that do not go together; told like any other wrong usage.
+/// An invalid combination of arguments. It is reported like any other usage error.
 #[derive(Debug, Error)]
 #[error("{0}")]
 pub(crate) struct Usage(pub(crate) String);
 
-/// Reads the name of a network's defaults.
+/// Parses the name of a network preset.
 pub(crate) fn preset(word: &str) -> Result<Preset, String> {
     Preset::try_from(word.to_owned()).map_err(|error| error.to_string())
 }

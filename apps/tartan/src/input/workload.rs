@@ -1,4 +1,4 @@
-//! Pods that Deployments and their like would make: each counts as one pod with the workload's name.
+//! Converts workloads, such as Deployments, to pods. Each workload becomes one pod with the workload's name.
 
 use serde::Deserialize;
 use serde_saphyr::Error;
@@ -9,10 +9,10 @@ use tartan_objects::meta::ObjectMeta;
 use tartan_objects::object;
 use tartan_objects::policy::Parts;
 
-/// The kinds whose objects have a template of pods.
+/// Kinds that have a pod template.
 const KINDS: [&str; 7] =
     ["Deployment", "StatefulSet", "DaemonSet", "ReplicaSet", "ReplicationController", "Job", "CronJob"];
-/// The account of pods that name none (Kubernetes, "Service Accounts").
+/// Service account of pods that do not specify one (Kubernetes documentation, "Service Accounts").
 const ACCOUNT: &str = "default";
 
 #[derive(Deserialize)]
@@ -26,9 +26,9 @@ struct Workload {
 #[serde(rename_all = "camelCase", default)]
 struct Spec {
     template: Option<Template>,
-    /// Only CronJobs have one.
+    /// Set only in CronJobs.
     job_template: Option<JobTemplate>,
-    /// Only Pods have it here.
+    /// Set only in Pods. Workloads have this field in their pod template.
     host_network: Option<bool>,
 }
 
@@ -60,11 +60,11 @@ struct TemplateSpec {
     host_network: Option<bool>,
 }
 
-/// Returns the pod that an object of a kind stands for; None inside if policies do not see it, as it is on its node's network.
-/// None outside if the object is read as it is.
+/// Returns the pod that represents a workload. Returns `Some(Ok(None))` for a pod or workload with `hostNetwork`, because
+/// policies do not apply to it. Returns `None` if the object needs no conversion.
 ///
 /// # Errors
-/// When it is no such object.
+/// Fails if the text is not a valid workload.
 pub(crate) fn pod(kind: &str, text: &str) -> Option<Result<Option<Pod>, Error>> {
     let read = || object::from_yaml::<Workload>(text);
     if kind == "Pod" {

@@ -1,4 +1,4 @@
-//! Answers for people: tables as kubectl prints them, and a status of about ten lines.
+//! Human-readable output: kubectl-style tables, and a node status of about ten lines.
 
 mod bgp;
 mod calico;
@@ -42,7 +42,7 @@ pub(crate) use mesh::mesh;
 pub(crate) use nodes::{by_node, cluster_uninstall_plan, cluster_uninstalled, parts, statuses};
 pub(crate) use objects::{nodes_with_objects, objects, pods_with_objects};
 
-/// How many published ports of a container are listed one by one.
+/// Maximum number of a container's published ports that are listed individually.
 const MAX_PORTS: usize = 8;
 
 impl Rows for NodeRow {
@@ -133,7 +133,7 @@ impl Rows for EndpointRow {
             self.network.to_string(),
             list(&self.addresses),
             match self.host_ports.as_slice() {
-                // Runtimes publish ranges as single ports.
+                // Container runtimes publish a port range as individual ports, so the list can be long.
                 ports if ports.len() > MAX_PORTS => format!("{} ports", ports.len()),
                 ports => list(&ports.iter().map(published).collect::<Vec<_>>()),
             },
@@ -142,7 +142,7 @@ impl Rows for EndpointRow {
             attachment(self.attachment).into(),
             self.link.to_string(),
             self.mac.to_string(),
-            // Runtimes tell containers by their first twelve characters too; -o json has all.
+            // Container runtimes also shorten IDs to twelve characters. `-o json` has the full ID.
             self.container.as_str().chars().take(12).collect(),
             self.interface.to_string(),
             label_list(&self.labels),
@@ -169,7 +169,7 @@ pub(crate) fn percent(fraction: Option<f64>) -> String {
     some(fraction.map(|fraction| format!("{:.0}%", fraction * 100.0)))
 }
 
-/// A port of the node, and the pod's that it leads to, as Docker and podman write them.
+/// Formats a published port as Docker and podman do, such as `8080->80/tcp`.
 fn published(port: &HostPort) -> String {
     let HostPort { protocol, port, address, to } = port;
     let port = match address {
@@ -214,7 +214,7 @@ impl Rows for RouteRow {
     }
 }
 
-/// A next hop's router, with its weight if that is not 1.
+/// Formats a next hop's gateway, with its weight if that is not 1.
 fn weighted(hop: &NextHopRow) -> String {
     match hop.weight {
         1 => hop.gateway.to_string(),
@@ -222,7 +222,7 @@ fn weighted(hop: &NextHopRow) -> String {
     }
 }
 
-/// One line about what became of an object.
+/// Returns one line that says whether an object was created, configured, unchanged or deleted.
 pub(crate) fn applied(applied: &Applied) -> String {
     let action = match applied.action {
         Action::Created => "created",
@@ -233,10 +233,10 @@ pub(crate) fn applied(applied: &Applied) -> String {
     format!("{}/{} {action}\n", applied.kind.to_string().to_lowercase(), clean(&applied.name))
 }
 
-/// How many of a kind are named in a plan.
+/// Maximum number of items listed in each section of an uninstall plan or result.
 const NAMED: usize = 12;
 
-/// What uninstalling will do.
+/// Describes what an uninstall will do.
 pub(crate) fn uninstall_plan(plan: &UninstallPlan) -> String {
     if plan.is_empty() {
         return "nothing to remove: Tartan is not set up on this node\n".into();
@@ -258,7 +258,7 @@ pub(crate) fn uninstall_plan(plan: &UninstallPlan) -> String {
     text
 }
 
-/// What uninstalling did.
+/// Describes the result of an uninstall.
 pub(crate) fn uninstalled(outcome: &Uninstalled) -> String {
     let blocks: Vec<String> =
         outcome.blocks.iter().map(|left| format!("{} of network {}", left.block, left.network)).collect();
@@ -295,7 +295,7 @@ fn some_of(what: &str, all: &[String]) -> String {
     text
 }
 
-/// What leaving did.
+/// Describes the result of `tartan node leave`.
 pub(crate) fn left(left: &LeaveResult) -> String {
     let mut text = format!("node {} has left the cluster\n", left.node);
     for block in &left.blocks {
@@ -316,7 +316,7 @@ pub(crate) fn left(left: &LeaveResult) -> String {
     text
 }
 
-/// Returns a plan with its effects first. `lists_steps` adds each change in the kernel.
+/// Formats a plan, with its effects first. If `lists_steps` is true, each kernel change is listed too.
 pub(crate) fn plan(plan: &Plan, lists_steps: bool) -> String {
     let mut text = String::new();
     text.extend(
@@ -341,7 +341,7 @@ pub(crate) fn plan(plan: &Plan, lists_steps: bool) -> String {
     }
 }
 
-/// What a change of files means for connections.
+/// Describes how the differences between two sets of policy files affect connections.
 pub(crate) fn comparison(plan: &Plan) -> String {
     let text = forecast::connections(plan);
     match text.trim_start() {
@@ -350,7 +350,7 @@ pub(crate) fn comparison(plan: &Plan) -> String {
     }
 }
 
-/// This node in about ten lines.
+/// Formats the node's status in about ten lines.
 pub(crate) fn status(status: &Status) -> String {
     let mut rows = vec![
         row("node", format!("{} ({})", status.node, status.id)),
@@ -415,14 +415,14 @@ fn row(name: &str, value: impl Display) -> Vec<String> {
     vec![name.into(), value.to_string()]
 }
 
-/// Denied packets by reason.
+/// Formats the counts of denied packets as a list of `reason:count`.
 fn by_reason(denied: &BTreeMap<String, u64>) -> String {
     let reasons: Vec<String> =
         denied.iter().map(|(reason, packets)| format!("{}:{packets}", reason_word(reason))).collect();
     list(&reasons)
 }
 
-/// The path to a peer, and the node that passes packets on.
+/// Formats the path to a peer, with the relay node if there is one.
 fn path(peer: &PeerRow) -> String {
     let via = peer.via.as_ref().map(|relay| format!(" via {relay}"));
     some(peer.path) + &via.unwrap_or_default()

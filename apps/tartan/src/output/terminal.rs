@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 const DEFAULT_WIDTH: usize = 80;
 /// Narrower terminals are treated as this wide.
 const MIN_WIDTH: usize = 40;
-/// Ends a colored part of a text.
+/// Placeholder character that ends a colored part of a text.
 const RESET: char = '\u{4}';
 
 static TERMINAL: OnceLock<Option<Terminal>> = OnceLock::new();
@@ -28,7 +28,8 @@ pub(crate) enum Tone {
 }
 
 impl Terminal {
-    /// Looks at standard output. With `is_wide`, output has the same form as in a pipe.
+    /// Detects whether standard output is a terminal, and stores the result. If `is_wide` is true, output is formatted as for a
+    /// pipe.
     pub(crate) fn detect(is_wide: bool) {
         let variable = |name| std::env::var_os(name).unwrap_or_default();
         let size = terminal_size::terminal_size_of(io::stdout());
@@ -49,8 +50,10 @@ impl Terminal {
 impl Tone {
     const ALL: [Tone; 3] = [Tone::Good, Tone::Warning, Tone::Bad];
 
-    /// Returns the character that stands for the color until the text is printed, and its escape sequence (ECMA-48, SGR).
-    /// Texts never hold escape sequences themselves, so those in names and messages from elsewhere can all be removed.
+    /// Returns the color's placeholder character and its escape sequence (ECMA-48, SGR).
+    ///
+    /// Text holds only the placeholder until it is printed. This allows removing all escape sequences from untrusted names and
+    /// messages.
     const fn marks(self) -> (char, &'static str) {
         match self {
             Tone::Good => ('\u{1}', "\u{1b}[32m"),
@@ -59,7 +62,7 @@ impl Tone {
         }
     }
 
-    /// Marks a text for this color, if the terminal has colors.
+    /// Wraps a text in the placeholder characters for this color, if the terminal supports colors.
     pub(crate) fn paint(self, text: &str) -> String {
         match Terminal::get().is_some_and(|terminal| terminal.has_color) {
             true => format!("{}{text}{RESET}", self.marks().0),
@@ -68,7 +71,7 @@ impl Tone {
     }
 }
 
-/// Returns the escape sequence that a character of a painted text stands for.
+/// Returns the escape sequence for a placeholder character that [`Tone::paint`] inserted.
 pub(crate) fn escape_sequence(mark: char) -> Option<&'static str> {
     Terminal::get().filter(|terminal| terminal.has_color)?;
     let mut all = Tone::ALL.into_iter().map(Tone::marks).chain([(RESET, "\u{1b}[0m")]);

@@ -1,4 +1,4 @@
-//! Saying what a verb waits for.
+//! Tells the user what a slow command is waiting for.
 
 use std::io::{self, IsTerminal};
 use std::sync::mpsc::{RecvTimeoutError, channel};
@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use crate::output::say;
 
-/// How long a verb may be silent.
+/// Time after which a command prints what it is waiting for.
 const SILENCE: Duration = Duration::from_secs(1);
 
-/// Does some work. If it takes longer than a second and standard error is a terminal, a line there says what it waits for.
+/// Runs `work`. If it takes longer than a second and standard error is a terminal, prints "waiting for `what`" there.
 pub(crate) fn waiting_for<T>(what: &str, work: impl FnOnce() -> T) -> T {
     if !io::stderr().is_terminal() {
         return work();
@@ -18,11 +18,12 @@ pub(crate) fn waiting_for<T>(what: &str, work: impl FnOnce() -> T) -> T {
     if_longer_than(SILENCE, || say(format_args!("waiting for {what}")), work)
 }
 
-/// Does some work, and calls `tell` once if that takes longer.
+/// Runs `work`, and calls `tell` once if it takes longer than `time`.
 fn if_longer_than<T>(time: Duration, tell: impl FnOnce() + Send, work: impl FnOnce() -> T) -> T {
     let (working, end) = channel::<()>();
     thread::scope(|scope| {
-        // It blocks the signals that this thread blocks (pthread_sigmask(3)). Without it the work is done in silence.
+        // The new thread inherits this thread's signal mask (pthread_sigmask(3)). If it cannot be started, the work runs
+        // without a notice.
         let _ = thread::Builder::new().name("waiting".into()).spawn_scoped(scope, move || {
             if end.recv_timeout(time) == Err(RecvTimeoutError::Timeout) {
                 tell();

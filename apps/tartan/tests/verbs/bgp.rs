@@ -1,4 +1,4 @@
-//! What `tartan bgp` shows, and what routers make of the configuration that it prints.
+//! Tests of `tartan bgp`, and of whether BIRD and FRR accept the configuration that it prints.
 
 use std::fs;
 use std::process::Command;
@@ -26,7 +26,7 @@ fn bgp_routes_as_a_table() {
         198.51.100.0/24   192.0.2.253   192.0.2.253   65001,65002,65010   -             no     longer AS path: 3 ASes, not 2
         "#);
     assert_eq!(agent.asked(), [json!({"bgp-routes": {"range": "198.51.100.0/24"}})]);
-    assert_eq!(agent.tartan(&["bgp", "routes", "198.51.100.7/24"]).code, 2, "bits behind the prefix");
+    assert_eq!(agent.tartan(&["bgp", "routes", "198.51.100.7/24"]).code, 2, "host bits are set");
     let refused = agent.tartan(&["bgp", "routes", "foo"]).stderr;
     assert!(refused.contains("write 198.51.100.0/24 or 198.51.100.7"), "{refused}");
 }
@@ -52,7 +52,7 @@ fn an_explanation_names_a_route_that_is_not_used() {
     }
 }
 
-/// A network with two pools, and routers that all nodes speak with.
+/// Returns a ClusterNetwork with two pools, in which all nodes peer with `routers`.
 fn network(routers: &[Value]) -> (ObjectKind, Value) {
     let network = json!([{"apiVersion": "tartan.dev/v1alpha1", "kind": "ClusterNetwork", "metadata": {"name": "default"}, "spec": {
         "preset": "calico", "pools": [{"cidr": "10.244.0.0/16"}, {"cidr": "fd00:10:244::/56"}], "bgp": {"peers": routers},
@@ -60,7 +60,8 @@ fn network(routers: &[Value]) -> (ObjectKind, Value) {
     (ObjectKind::ClusterNetwork, network)
 }
 
-/// What is printed for a router that a BGPPeer names by one address, and the network by the other.
+/// Returns the output of `tartan bgp config` for a router with two addresses. A BGPPeer names its IPv4 address, and the
+/// ClusterNetwork names its IPv6 address.
 fn config(software: &str) -> String {
     let password = json!({"secretKeyRef": {"name": "bgp", "key": "r1"}});
     let mut router = json!({"address": "fd00::fe", "asNumber": 65000, "ttlSecurity": true, "bfd": true});
@@ -72,12 +73,12 @@ fn config(software: &str) -> String {
     ran.stdout
 }
 
-/// Has a router's software check a text; returns what is wrong with it.
+/// Checks the syntax of a configuration with BIRD or FRR. The error holds the program's output.
 fn check(software: &str, text: &str) -> Result<(), String> {
     let folder = tempfile::tempdir().unwrap();
     let (place, file) = (folder.path().to_str().unwrap(), folder.path().join("config"));
     fs::write(&file, text).unwrap();
-    // In this folder vtysh finds no daemon that it could ask.
+    // `--vty_socket` points to the temporary directory, so that vtysh finds no daemon to connect to.
     let (program, options) = match software {
         "bird" => ("/usr/sbin/bird", &["-p", "-c"][..]),
         _ => ("/usr/bin/vtysh", &["-C", "--vty_socket", place, "-f"][..]),
@@ -134,7 +135,7 @@ fn bird_takes_its_configuration() {
     assert_eq!(check("bird", &text), Ok(()));
     assert!(
         check("bird", &text.replace("bfd graceful", "bfd gracefully")).is_err(),
-        "it reads the whole text"
+        "the checker must parse the whole text"
     );
 }
 
@@ -203,7 +204,7 @@ fn frr_takes_its_configuration() {
         exit
         "#);
     assert_eq!(check("frr", &text), Ok(()));
-    assert!(check("frr", &text.replace("ttl-security", "ttl-safety")).is_err(), "it reads the whole text");
+    assert!(check("frr", &text.replace("ttl-security", "ttl-safety")).is_err(), "the checker must parse the whole text");
 }
 
 #[test]
@@ -222,7 +223,7 @@ fn the_configuration_is_for_one_router() {
     assert!(ran.code == 2 && ran.stderr.contains("BGP is not enabled"), "{}", ran.stderr);
 }
 
-/// Why nothing is printed for the only router, which a BGPPeer with these keys names.
+/// Returns the error that `tartan bgp config` prints when the only router is named by a BGPPeer with the spec `peer`.
 fn refusal(routers: &[Value], peer: Value) -> String {
     let peer = json!([{"apiVersion": "projectcalico.org/v3", "kind": "BGPPeer", "metadata": {"name": "r9"}, "spec": peer}]);
     let agent = Agent::with_objects(vec![network(routers), (ObjectKind::BgpPeer, peer)]);
@@ -263,7 +264,7 @@ fn bfd_is_as_the_network_says_if_a_bgp_peer_names_the_router_too() {
     let router = json!({"address": "192.0.2.254", "asNumber": 65000, "bfd": true});
     let agent = Agent::with_objects(vec![network(&[router])]);
     let text = agent.tartan(&["bgp", "config", "--for", "bird"]).stdout;
-    // For the node that the BGPPeer selects, and for the other one.
+    // Once for the node that the BGPPeer selects, and once for the other node.
     assert_eq!(text.matches("bfd graceful;").count(), 2, "{text}");
 }
 

@@ -1,4 +1,4 @@
-//! Files from Calico's clusters: `import calico`, and the forms of objects that are accepted or rejected.
+//! Tests with files from Calico clusters: `tartan import calico`, and which objects are accepted or rejected.
 
 use std::process::Command;
 
@@ -15,7 +15,7 @@ fn object(kind: &str, name: &str, spec: &str) -> String {
     format!("---\n{{apiVersion: {version}, kind: {kind}, metadata: {{name: {name}}}, spec: {spec}}}\n")
 }
 
-/// Returns the network's `spec`, and the report.
+/// Runs `tartan import calico` on the objects. Returns the ClusterNetwork's `spec`, and the report from standard error.
 #[track_caller]
 fn import(objects: &[String]) -> (Value, String) {
     let ran = reading("import calico -o json", &objects.concat());

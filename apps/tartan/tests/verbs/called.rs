@@ -1,4 +1,4 @@
-//! By what name it is called, and who reads what it says.
+//! Tests of how the program is invoked: as a kubectl plugin, with a closed output pipe, and with lab flags and aliases.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -15,7 +15,7 @@ fn as_a_kubectl_plugin_it_is_called_so() {
 #[test]
 fn a_reader_that_stops_early_is_no_error() {
     let agent = Agent::refusing();
-    // The second would go on for ever.
+    // `denied -f` would run forever if it did not notice the closed pipe.
     for words in [["nodes"].as_slice(), &["denied", "-f"]] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_tartan"));
         let (reader, writer) = std::io::pipe().unwrap();

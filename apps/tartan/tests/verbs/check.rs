@@ -1,4 +1,4 @@
-//! `tartan check`: its words and its exit codes.
+//! Tests of the output and exit codes of `tartan check` and `tartan bundle`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -1,4 +1,4 @@
-//! People type the examples of a guide one after the other, so that none may undo what one before it did.
+//! Tests that no example in the BGP guide undoes an earlier one, because readers run the examples in order.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use tartan_docs::{blocks, calls};
 use tartan_objects::calico::ObjectSelector;
 use tartan_objects::object::{Object, parse};
 
-/// What the store has after some examples, by kind and name.
+/// The objects that the store would hold after the examples so far, by kind and name.
 #[derive(Default)]
 struct Objects(BTreeMap<(String, String), Value>);
 
@@ -29,7 +29,8 @@ impl Objects {
         }
     }
 
-    /// Whether nodes speak with a node that has these labels, also if it takes no part in the full mesh.
+    /// Returns true if a BGPPeer's `peerSelector` matches these labels. Such a node has BGP sessions even if it is not part of
+    /// the full mesh.
     fn speaks_with(&self, labels: &Value) -> bool {
         let labels: BTreeMap<String, String> = serde_json::from_value(labels.clone()).unwrap_or_default();
         let selectors = self.0.values().filter_map(|object| object["spec"]["peerSelector"].as_str());
@@ -37,7 +38,7 @@ impl Objects {
     }
 }
 
-/// Whether a value has all keys and items of an older one. Words and numbers may differ.
+/// Returns true if `new` has all the keys and array items of `old`. Scalar values may differ.
 fn has_all(new: &Value, old: &Value) -> bool {
     match (new, old) {
         (Value::Object(new), Value::Object(old)) => {

@@ -1,4 +1,4 @@
-//! Starts the command line against an agent with prepared answers, one for each verb.
+//! Test harness: runs the `tartan` binary against a mock agent that has a canned response for each request.
 
 use std::fs;
 use std::io::Write;
@@ -15,7 +15,7 @@ use tartan_objects::object::{ObjectKind, PolicyObjectKind};
 use tartan_rpc::{Client, Handler, Server, Serving};
 use tempfile::TempDir;
 
-/// What came of a run.
+/// The exit code and output of a finished command.
 #[derive(Debug)]
 pub(crate) struct Ran {
     pub(crate) code: i32,
@@ -23,12 +23,12 @@ pub(crate) struct Ran {
     pub(crate) stderr: String,
 }
 
-/// Starts the program with these words and nothing on standard input.
+/// Runs `tartan` with these arguments and empty standard input.
 pub(crate) fn tartan(words: &[&str]) -> Ran {
     run(Command::new(env!("CARGO_BIN_EXE_tartan")).args(words), "")
 }
 
-/// Starts a program; `TARTAN_SOCKET` is only what the command sets.
+/// Runs a command to completion, with `input` on standard input. This function does not set `TARTAN_SOCKET`.
 pub(crate) fn run(command: &mut Command, input: &str) -> Ran {
     let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = piped.spawn().unwrap();
@@ -41,7 +41,7 @@ pub(crate) fn run(command: &mut Command, input: &str) -> Ran {
     }
 }
 
-/// An agent, and a folder to put files into.
+/// A mock agent, and a temporary directory for its socket and the test's files.
 pub(crate) struct Agent {
     folder: TempDir,
     handler: Arc<Prepared>,
@@ -53,19 +53,19 @@ struct Prepared {
     failure: Option<Failure>,
     empty: bool,
     unhealthy: bool,
-    /// Objects by their kind, in place of the usual ones.
+    /// Objects to return for these kinds, instead of the default ones.
     objects: Vec<(ObjectKind, Value)>,
-    /// The conditions in `status` before an `apply`, and after it.
+    /// The conditions in `status` before and after an `apply` request.
     conditions: Option<[Value; 2]>,
-    /// What a test of the passwords finds.
+    /// The response to a `TestPasswords` request.
     password_test: Value,
-    /// It starts again when it is asked to.
+    /// Whether a `Restart` request changes the start time in `status`, as a real restart does.
     restarts: bool,
-    /// The nodes run a release from before nodes said which kinds of objects they know.
+    /// Whether the nodes run an old release that does not report which kinds of objects it supports.
     is_old: bool,
-    /// A guard has refused another packet each time that it is asked.
+    /// Whether the count of denied packets grows with each request.
     is_refusing: bool,
-    /// It answers as one of release 0.1.0, which cannot read a request with a Service, and knows less of connections.
+    /// Whether to respond like release 0.1.0, which rejects requests that contain a Service, and omits `calls` from `explain`.
     is_release_0_1_0: bool,
     asked: Mutex<Vec<Request>>,
 }
@@ -126,38 +126,38 @@ impl Agent {
         Agent::serving(Prepared { unhealthy: true, ..Prepared::default() })
     }
 
-    /// Has these objects of these kinds.
+    /// Returns a mock agent that has these objects instead of the default ones of their kinds.
     pub(crate) fn with_objects(objects: Vec<(ObjectKind, Value)>) -> Agent {
         Agent::serving(Prepared { objects, ..Prepared::default() })
     }
 
-    /// Has these conditions before and after objects are applied.
+    /// Returns a mock agent that reports the first conditions before an `apply`, and the second ones after it.
     pub(crate) fn with_conditions(conditions: [Value; 2]) -> Agent {
         Agent::serving(Prepared { conditions: Some(conditions), ..Prepared::default() })
     }
 
-    /// Starts again when it is asked to.
+    /// Returns a mock agent that simulates a restart on request.
     pub(crate) fn restarting() -> Agent {
         Agent::serving(Prepared { restarts: true, ..Prepared::default() })
     }
 
-    /// Has peers that accept these passwords of the file `password`, which is in its folder.
+    /// Returns a mock agent whose password test reports these peers. The password file is `password` in the agent's directory.
     pub(crate) fn with_password_test(peers: Value) -> Agent {
         let password_test = json!({"file": "password", "peers": peers});
         Agent::serving(Prepared { password_test, ..Prepared::default() })
     }
 
-    /// Is on a node that knows only the first kinds of objects.
+    /// Returns a mock agent whose node runs an old release, which supports only the original kinds of objects.
     pub(crate) fn with_old_node() -> Agent {
         Agent::serving(Prepared { is_old: true, ..Prepared::default() })
     }
 
-    /// Refuses packets all the time.
+    /// Returns a mock agent whose count of denied packets keeps growing.
     pub(crate) fn refusing() -> Agent {
         Agent::serving(Prepared { is_refusing: true, ..Prepared::default() })
     }
 
-    /// Is of release 0.1.0, as far as Services and `explain` go.
+    /// Returns a mock agent that handles Services and `explain` as release 0.1.0 does.
     pub(crate) fn of_release_0_1_0() -> Agent {
         Agent::serving(Prepared { is_release_0_1_0: true, ..Prepared::default() })
     }
@@ -197,14 +197,14 @@ impl Agent {
         self.folder.path().join(path)
     }
 
-    /// What it was asked since the last time.
+    /// Returns the requests that the agent has received since the previous call.
     pub(crate) fn asked(&self) -> Vec<Value> {
         let asked = std::mem::take(&mut *self.handler.asked.lock().unwrap());
         asked.iter().map(|request| serde_json::to_value(request).unwrap()).collect()
     }
 }
 
-/// How release 0.1.0 refuses a request with a Service.
+/// Returns the error with which release 0.1.0 rejects a request that contains a Service, or `None` for other requests.
 fn unread_by_release_0_1_0(request: &Request) -> Option<Failure> {
     let service = ObjectKind::Policy(PolicyObjectKind::Service);
     let reason = match request {
@@ -223,14 +223,14 @@ fn unread_by_release_0_1_0(request: &Request) -> Option<Failure> {
     Some(Failure { code: FailureCode::Invalid, message })
 }
 
-/// A ClusterNetwork that `name` is filled into.
+/// Returns the YAML of a ClusterNetwork with this name.
 pub(crate) fn network(name: &str) -> String {
     format!(
         "apiVersion: tartan.dev/v1alpha1\nkind: ClusterNetwork\nmetadata: {{name: {name}}}\nspec: {{encryption: \"off\"}}\n"
     )
 }
 
-/// Connections of every protocol that a policy would deny.
+/// Returns verdict changes from allow to deny, one for each protocol.
 fn denied() -> Vec<Value> {
     let change = |protocol: &str| {
         let ports = if protocol == "icmp" { vec![] } else { vec!["1-65535"] };
@@ -241,7 +241,7 @@ fn denied() -> Vec<Value> {
     ["tcp", "udp", "sctp", "icmp"].map(change).into()
 }
 
-/// A connection that a policy of Calico would end.
+/// Returns an established connection that a Calico policy would cut.
 fn ending() -> Value {
     json!({"direction": "ingress", "from": {"pod": "ops/probe", "address": "10.244.1.2"},
         "to": {"pod": "shop/db", "address": "10.244.1.3"}, "protocol": "tcp", "client_port": 40112, "port": 5432,

@@ -1,4 +1,4 @@
-//! Nothing that restricts is ignored in silence, and no file costs much more than its size.
+//! Tests that no restrictive policy or setting is silently ignored, and that a small file cannot cause excessive work.
 
 use crate::harness::Agent;
 

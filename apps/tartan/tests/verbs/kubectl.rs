@@ -1,4 +1,4 @@
-//! `kubectl tartan`, with a kubectl whose pods are agents with prepared answers.
+//! Tests of `kubectl tartan`, with a fake kubectl whose pods are mock agents.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -13,7 +13,8 @@ use tempfile::TempDir;
 
 use crate::harness::{Agent, Ran, run, tartan};
 
-/// Notes what it is asked, and knows a pod for each file in `pods`, which names the socket of an agent.
+/// A fake kubectl script. It logs its arguments to the file `asked`. Each file in `pods` represents an agent pod, and holds the
+/// path of a mock agent's socket.
 const KUBECTL: &str = r#"#!/bin/sh
 here=${0%/*}
 echo "$*" >>"$here/asked"
@@ -53,7 +54,7 @@ case "$*" in
 esac
 "#;
 
-/// A cluster of nodes n1, n2, … with these agents.
+/// A fake cluster of nodes n1, n2, …, each with one mock agent.
 struct Cluster {
     folder: TempDir,
     agents: Vec<Agent>,
@@ -73,7 +74,7 @@ impl Cluster {
         cluster
     }
 
-    /// The same with the DaemonSet of the manifest.
+    /// Returns a fake cluster that also has the DaemonSet from `tartan manifest`.
     fn installed(agents: Vec<Agent>) -> Cluster {
         let cluster = Cluster::of(agents);
         let manifest: Value = serde_json::from_str(&tartan(&["manifest", "-o", "json"]).stdout).unwrap();
@@ -174,7 +175,7 @@ fn a_node_that_does_not_answer_is_named_after_the_others() {
     assert!(ran.stderr.contains("no answer from node n2"), "{ran:?}");
     let nodes: Value = serde_json::from_str(&ran.stdout).unwrap();
     assert_eq!(nodes.as_object().unwrap().keys().collect::<Vec<_>>(), ["n1"]);
-    // Each node knows the blocks of all.
+    // `ipam` needs only one reachable node, because each node knows the blocks of all nodes.
     assert_eq!(cluster.kubectl_tartan(&["ipam"]).code, 0);
     cluster.write("pods/n1", "/nonexistent/tartand.sock");
     let ran = cluster.kubectl_tartan(&["ipam"]);
@@ -193,13 +194,13 @@ fn verbs_about_a_machine_want_one() {
     assert_eq!(ran.code, 0, "{ran:?}");
     let told: Value = serde_json::from_str(&ran.stdout).unwrap();
     assert_eq!(told, json!({"file": archive, "node": "n1"}));
-    assert!(fs::read(archive).unwrap().starts_with(&[0x1f, 0x8b]), "an archive of gzip");
+    assert!(fs::read(archive).unwrap().starts_with(&[0x1f, 0x8b]), "the archive must be gzip-compressed");
     let mut command = cluster.command(&["bundle", "--node", "n1", "-"]);
     let output = command.current_dir(&cluster.folder).stdin(Stdio::null()).output().unwrap();
     assert!(output.stdout.starts_with(&[0x1f, 0x8b]) && !cluster.folder.path().join("-").exists());
 }
 
-/// Machines with another store than Kubernetes have the plugin as well.
+/// The kubectl plugin is also installed on machines whose store is not Kubernetes.
 #[test]
 fn without_a_cluster_it_is_about_this_machine() {
     let folder = tempfile::tempdir().unwrap();
@@ -226,7 +227,7 @@ fn nodes_are_cleaned_one_after_the_other_and_then_the_rest_goes() {
     let cluster = Cluster::installed(vec![Agent::new(), Agent::new()]);
     let ran = cluster.kubectl_tartan(&["uninstall"]);
     assert!(ran.code == 2 && ran.stderr.contains("default/p1"), "{ran:?}");
-    assert!(!cluster.read("asked").contains("label"), "nothing is done without a yes");
+    assert!(!cluster.read("asked").contains("label"), "nothing may change without --yes");
     let ran = cluster.kubectl_tartan(&["uninstall", "--yes", "-o", "json"]);
     assert_eq!(ran.code, 0, "{ran:?}");
     let outcomes: Value = serde_json::from_str(&ran.stdout).unwrap();
@@ -247,7 +248,8 @@ fn nodes_are_cleaned_one_after_the_other_and_then_the_rest_goes() {
     assert!(cluster.read("created").contains(r#""nodeName":"n1""#));
 }
 
-/// As in a cluster that moves from it, where only such nodes run it.
+/// In a cluster that is migrating from flannel, flannel runs only on nodes labeled `tartan.dev/agent=disabled`. The uninstall
+/// must keep that label.
 #[test]
 fn an_uninstall_takes_no_other_network_off_its_nodes() {
     let cluster = Cluster::installed(vec![Agent::new()]);
@@ -277,7 +279,7 @@ fn the_last_word_after_a_node_is_cleaned_is_about_its_pods() {
     assert!(!cluster.read("asked").contains("delete namespace"));
 }
 
-/// As the first process of its container it would otherwise ignore the signal, and hold up each upgrade.
+/// As PID 1 of its container, the process would ignore SIGTERM unless it has a handler, and would delay every upgrade.
 #[test]
 fn the_container_that_serves_metrics_ends_when_it_is_asked_to() {
     let words = ["serve-metrics", "--address", "127.0.0.1", "--port", "0", "--from", "127.0.0.1:8475"];
@@ -288,7 +290,7 @@ fn the_container_that_serves_metrics_ends_when_it_is_asked_to() {
     BufReader::new(child.stderr.take().unwrap()).read_line(&mut line).unwrap();
     assert!(line.starts_with("serving the metrics of 127.0.0.1:8475"), "{line}");
     kill(Pid::from_raw(child.id().try_into().unwrap()), Signal::SIGTERM).unwrap();
-    assert_eq!(child.wait().unwrap().code(), Some(0), "it has a handler of its own");
+    assert_eq!(child.wait().unwrap().code(), Some(0), "the process must handle SIGTERM itself");
 }
 
 /// Returns a cluster whose only node runs flannel, and in which Tartan is installed.

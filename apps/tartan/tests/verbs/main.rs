@@ -1,5 +1,5 @@
-//! The command line as people and scripts start it.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test ends at what it did not expect")]
+//! Integration tests that run the `tartan` binary as users and scripts do.
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a panic is how a test fails")]
 
 mod bgp;
 mod calico;
@@ -19,7 +19,7 @@ use tartan_api::rpc::FailureCode;
 
 use harness::{Agent, network, tartan};
 
-/// What a verb prints.
+/// Runs a command against a mock agent, asserts that it succeeds, and returns its standard output.
 fn shown(words: &[&str]) -> String {
     let ran = Agent::new().tartan(words);
     assert_eq!((ran.code, ran.stderr.as_str()), (0, ""), "{}", ran.stdout);

@@ -1,4 +1,4 @@
-//! Who is in the mesh, and how its password is made and changed.
+//! Tests of the commands that show and change the mesh's members, and that create and rotate its password.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -33,13 +33,13 @@ fn a_password_file_is_for_its_owner_and_not_replaced() {
     assert_eq!(mode & 0o777, 0o600);
     let first = lines(&agent);
     assert_eq!(first.len(), 1);
-    assert_eq!(agent.tartan(&["mesh", "password", "password"]).code, 2, "it exists");
+    assert_eq!(agent.tartan(&["mesh", "password", "password"]).code, 2, "the file already exists");
     assert_eq!(lines(&agent), first);
 
     assert_eq!(agent.tartan(&["mesh", "password", "--next", "password"]).code, 0);
     let both = lines(&agent);
     assert_eq!((both.len(), &both[0]), (2, &first[0]));
-    assert_eq!(agent.tartan(&["mesh", "password", "--next", "password"]).code, 2, "it has two");
+    assert_eq!(agent.tartan(&["mesh", "password", "--next", "password"]).code, 2, "the file already has two passwords");
     assert_eq!(lines(&agent), both);
     assert_eq!(agent.tartan(&["mesh", "password", "--next", "missing"]).code, 2);
     assert_eq!(agent.tartan(&["mesh", "password", "--next"]).code, 2);

@@ -1,4 +1,4 @@
-//! Objects, as `get` and `delete` show and name them and `import` makes them, and labels of nodes.
+//! Tests of the commands that work on objects: `get`, `delete`, `apply`, `import flannel` and `node label`.
 
 use serde_json::{Value, json};
 
@@ -77,7 +77,7 @@ fn labels_of_a_node_are_changed_in_its_object() {
     let asked = agent.asked();
     let object = &asked.last().unwrap()["apply"]["objects"][0];
     assert_eq!(object["metadata"], json!({"name": "n1", "labels": {"zone": "a"}}));
-    assert_eq!(object["spec"]["bgp"]["asNumber"], 64520, "the rest stays");
+    assert_eq!(object["spec"]["bgp"]["asNumber"], 64520, "other fields must not change");
     let ran = agent.tartan(&["node", "label", "node-2.example", "zone=a", "-o", "json"]);
     assert_eq!(
         ran.stdout,

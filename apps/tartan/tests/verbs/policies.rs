@@ -1,4 +1,4 @@
-//! Verbs about policies: what a change does to connections, and questions that need no agent.
+//! Tests of the policy commands: the effect of a change on connections, and analyses that need no agent.
 
 use serde_json::{Value, json};
 
@@ -29,7 +29,8 @@ spec:
   ingress: [{from: [{podSelector: {matchLabels: {app: web}}}], ports: [{port: 5432}]}]
 ";
 
-/// Two folders, of which the second also has a policy. Its agent would fail each request.
+/// Creates the directories `main` and `branch` with the same workloads, and a policy only in `branch`. The returned mock agent
+/// has no usable responses, so the commands must work without it.
 fn folders() -> Agent {
     let agent = Agent::empty();
     agent.write("main/workloads.yaml", WORKLOADS);
@@ -89,7 +90,7 @@ fn folders_are_compared_without_an_agent() {
     assert_eq!(tcp["ports"], json!(["1-5431", "5433-65535"]));
     assert_eq!(tcp["rule"]["source"], json!({"file": "branch/policy.yaml", "line": 1}));
     assert_eq!(of("shop/web", "udp")["ports"], json!(["1-65535"]));
-    assert!(!plan.to_string().contains("exporter"), "it is on its node's network: {plan}");
+    assert!(!plan.to_string().contains("exporter"), "hostNetwork pods must be omitted: {plan}");
     assert_eq!(agent.tartan(&["plan", "--from", "main", "--to", "branch", "--check"]).code, 1);
     let same = agent.tartan(&["plan", "--from", "main", "--to", "main", "--check"]);
     assert_eq!((same.code, same.stdout.as_str()), (0, "no verdict would change\n"));
@@ -103,7 +104,7 @@ fn rules_without_effect_are_found_without_an_agent() {
     let ran = agent.tartan(&["policy", "lint", "-f", "branch"]);
     assert_eq!((ran.code, ran.stdout.as_str()), (0, "no findings\n"), "{}", ran.stderr);
     assert!(ran.stderr.contains("branch/later.yaml: the file contains no objects"), "{}", ran.stderr);
-    // Without pods there is one thing to say, however many policies there are.
+    // If the files contain no pods, that is reported once, not once per policy.
     let ran = agent.tartan(&["policy", "lint", "-f", "branch/policy.yaml"]);
     assert_eq!((ran.code, ran.stdout.as_str()), (0, "no findings\n"), "{}", ran.stderr);
     assert_eq!(ran.stderr.matches("the files contain no pods").count(), 1, "{}", ran.stderr);
@@ -121,7 +122,8 @@ fn rules_without_effect_are_found_without_an_agent() {
     );
 }
 
-/// Pods may be in other files, but no pod is known to have the labels of host endpoints.
+/// Without pods in the files, an unmatched selector is normally not a finding, because the pods may be in other files. It is a
+/// finding if it uses the label keys of host endpoints, which no known pod has.
 #[test]
 fn policies_about_nodes_are_judged_without_pods() {
     let agent = folders();
@@ -185,7 +187,7 @@ fn expectations_are_tested_up_to_the_first_file_with_a_difference() {
         shop/web    shop/db-0:5433   tcp        allow      deny    NetworkPolicy shop/db, by default   2.yaml:1
         shop/db-0   shop/web:80      tcp        deny       allow   -                                   2.yaml:2
         "#);
-    // The policy does not ask about requests, so all of them are allowed.
+    // The policy has no HTTP rules, so it allows all requests.
     let http = "- {from: shop/web, to: 'shop/db-0:5432', http: GET /, verdict: deny}\n";
     let ran = agent.tartan_reading(&["policy", "test", "-", "-f", "branch"], http);
     assert!(ran.code == 1 && ran.stdout.contains("   tcp GET /   "), "{ran:?}");
@@ -193,7 +195,7 @@ fn expectations_are_tested_up_to_the_first_file_with_a_difference() {
     let ran = agent.tartan(&["policy", "test", "4.yaml", "-f", "branch"]);
     assert!(ran.code == 2 && ran.stderr.contains("4.yaml:1: the files have no pod shop/nobody"), "{ran:?}");
     assert_eq!(agent.asked(), Vec::<Value>::new());
-    // An agent answers the same question.
+    // Without `-f`, the agent evaluates the same expectations.
     let ran = Agent::new().tartan_reading(&["policy", "test", "-"], good);
     assert!(ran.code == 1 && ran.stdout.contains("203.0.113.7"), "{ran:?}");
 }
@@ -266,7 +268,7 @@ fn nodes_that_do_not_know_a_kind_are_named() {
     };
     agent.write("set.yaml", set("projectcalico.org/v3", "GlobalNetworkSet", "{nets: [192.0.2.0/24]}"));
     let ran = agent.tartan(&["apply", "--wait", "-f", "set.yaml"]);
-    // The other node is dead.
+    // The second node reports no supported kinds, but it is dead, so the command succeeds.
     assert_eq!((ran.code, ran.stdout.as_str()), (0, "globalnetworkset/x created\n"), "{}", ran.stderr);
     let old = Agent::with_old_node();
     old.write("set.yaml", set("projectcalico.org/v3", "GlobalNetworkSet", "{nets: [192.0.2.0/24]}"));
@@ -288,7 +290,7 @@ fn services_of_applications_do_not_stand_in_the_way_of_older_agents() {
     assert_eq!(agent.tartan(&["plan", "-f", "app.yaml"]).code, 0);
     let ran = agent.tartan(&["delete", "-f", "app.yaml"]);
     assert_eq!((ran.code, ran.stdout.as_str()), (0, "networkpolicy/shop/db deleted\n"), "{}", ran.stderr);
-    // It is another node that is old.
+    // Now the agent accepts Services, but a node in its list runs an old release.
     let agent = Agent::with_old_node();
     agent.write("app.yaml", &application);
     let ran = agent.tartan(&["apply", "--wait", "-f", "app.yaml"]);

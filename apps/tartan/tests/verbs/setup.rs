@@ -1,4 +1,4 @@
-//! `tartan init` and `tartan join`, where they have to take back what they did.
+//! Tests that `tartan init` and `tartan join` roll back their changes when they fail or are interrupted.
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -19,12 +19,12 @@ fn a_join_that_is_interrupted_leaves_the_configuration_as_it_was() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tartan"));
     command.args(["join", "etcd://192.0.2.9", "--config"]).arg(&config).env("TARTAN_SOCKET", agent.socket());
     let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    // This agent never starts again, so that the program waits.
+    // This mock agent never completes a restart, so the command keeps waiting.
     let is_restarted = || agent.asked().contains(&serde_json::to_value(Request::Restart).unwrap());
     while !is_restarted() {
         sleep(Duration::from_millis(10));
     }
-    // An agent that starts has no socket while it tries its store.
+    // Simulate a starting agent, which has no socket while it connects to its store.
     fs::rename(agent.socket(), agent.path("away")).unwrap();
     kill(Pid::from_raw(child.id().try_into().unwrap()), Signal::SIGINT).unwrap();
     while fs::read_to_string(&config).unwrap() != before {
@@ -50,5 +50,5 @@ fn an_init_that_finds_another_network_leaves_the_configuration_as_it_was() {
     assert!(ran.stderr.contains("the agent uses its previous store again"), "{ran:?}");
     assert_eq!(fs::read_to_string(&config).unwrap(), before);
     let restarts = agent.asked().iter().filter(|request| *request == "restart").count();
-    assert_eq!(restarts, 2, "the agent has to read it again");
+    assert_eq!(restarts, 2, "the agent must restart to reload the restored configuration");
 }

@@ -1,7 +1,8 @@
-//! The BFD sessions with all peers, and the check of a peer's kernel where BFD has failed.
+//! The BFD sessions with all peers, and the TCP probe that checks a peer's kernel after BFD has failed.
 //!
-//! BFD runs in the same process as BGP, so it fails also when only that process is gone. A node's kernel forwards
-//! packets all the same. It answers for itself: the monitor asks it until BFD is up again.
+//! BFD runs in the same process as BGP, so it also fails when only that process has stopped, although the node's kernel still
+//! forwards packets. The kernel answers a TCP connection attempt without any process, so the monitor probes it until BFD is up
+//! again.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -12,48 +13,49 @@ use std::time::Duration;
 use super::{Packet, Session, State, Timing};
 use crate::Moment;
 
-/// How many questions in a row a kernel has to leave unanswered until it counts as gone.
+/// Number of consecutive unanswered probes after which a peer's kernel is considered down.
 const QUESTIONS: u32 = 3;
-/// How long an answer may take. The peer is on the same link, and its kernel answers without a process.
+/// Timeout of a kernel probe. It is short because the peer is on the same link, and its kernel answers without involving a
+/// process.
 const ANSWER_TIME: Duration = Duration::from_millis(70);
-/// How long after a refusal the next question follows.
+/// Interval between kernel probes while the peer refuses the connection, that is, while no process listens.
 const PAUSE: Duration = Duration::from_secs(1);
-/// The same where a process listens. If it hangs, the questions of all nodes wait in its queue, and a kernel whose queue
-/// is full does not answer any more.
+/// Interval between kernel probes while a process listens on the peer. If that process hangs, the probes of all nodes fill its
+/// accept queue, and a kernel with a full queue stops answering.
 const LONG_PAUSE: Duration = Duration::from_secs(30);
 
-/// How a peer is watched.
+/// Settings for monitoring one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Watch {
-    /// How fast BFD notices a failure.
+    /// BFD timers, which determine how fast a failure is detected.
     pub timing: Timing,
-    /// The peer is a node: it counts as gone only when its kernel does not answer, either.
+    /// True if the peer is a node. A node is considered down only if its kernel also fails to answer probes.
     pub asks_kernel: bool,
 }
 
-/// What shows that a peer can no longer be reached.
+/// How a peer was found to be unreachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Failure {
-    /// BFD alone. Of a peer that restarts this tells nothing: its BFD restarts as well (RFC 5882, section 4.3.2).
+    /// Only BFD has failed. This is inconclusive for a restarting peer, because its BFD restarts too (RFC 5882, section 4.3.2).
     Bfd,
-    /// Its kernel does not answer, either.
+    /// BFD has failed, and the peer's kernel does not answer probes either.
     Kernel,
 }
 
-/// What the monitor asks for, and reports.
+/// An action that the monitor requests from its caller, or an event that it reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MonitorOutput {
-    /// Send a peer this datagram.
+    /// Send this datagram to the peer.
     Send(IpAddr, Vec<u8>),
-    /// Ask a peer's kernel for a connection to its speaker; [`Monitor::kernel_answered`] takes the answer.
+    /// Probe the peer's kernel with a TCP connection to its BGP speaker. Pass the result to [`Monitor::kernel_answered`].
     AskKernel(IpAddr),
-    /// BFD is up with a peer.
+    /// The BFD session with the peer is up.
     Up(IpAddr),
-    /// A peer that was up can no longer be reached.
+    /// A peer that was up has become unreachable.
     Failed(IpAddr, Failure),
 }
 
-/// The BFD sessions of a system, by the addresses of its peers.
+/// All BFD sessions of the local system, by peer address.
 #[derive(Debug)]
 pub struct Monitor {
     peers: BTreeMap<IpAddr, Peer>,
@@ -65,10 +67,11 @@ pub struct Monitor {
 #[derive(Debug)]
 struct Peer {
     watch: Watch,
-    /// Its failures are reported. Otherwise only the peer still watches this side.
+    /// Whether failures of this peer are reported. If false, the session is kept only because the peer still monitors this
+    /// side.
     is_watched: bool,
     session: Session,
-    /// Since BFD has failed.
+    /// State of the kernel probes. Set only after BFD has failed.
     check: Option<KernelCheck>,
 }
 
@@ -79,16 +82,19 @@ struct KernelCheck {
 }
 
 impl Monitor {
-    /// A monitor without peers. `random` spreads packets, and tells sessions apart from those before a restart.
+    /// Creates a monitor without peers. `random` seeds the packet jitter, and makes the discriminators differ from those used
+    /// before a restart.
     pub fn new(random: u64) -> Monitor {
         let first = u32::try_from(random >> 32).unwrap_or_default();
         let discriminator = NonZeroU32::MIN.saturating_add(first);
         Monitor { peers: BTreeMap::new(), discriminator, random, outputs: Vec::new() }
     }
 
-    /// Replaces the peers, each with how it is watched, if it is. Sessions with those that stay as they are go on. So does the
-    /// session with a router that is not watched any more, until the router ends it: for BIRD and FRR its end is a failure,
-    /// which ends BGP, too. They should tell the two apart (RFC 5882, section 3.2).
+    /// Replaces the set of peers. `None` means that a peer is not monitored. Sessions with unchanged peers continue.
+    ///
+    /// The session with a router that is no longer monitored also continues, until the router ends it. BIRD and FRR treat an
+    /// administrative shutdown of BFD as a failure and end the BGP session too, although RFC 5882, section 3.2, says that they
+    /// should not.
     pub fn set_peers(&mut self, peers: &BTreeMap<IpAddr, Option<Watch>>, now: Moment) {
         let (kept, ended): (BTreeMap<_, _>, BTreeMap<_, _>) = mem::take(&mut self.peers)
             .into_iter()
@@ -105,36 +111,37 @@ impl Monitor {
         }
     }
 
-    /// Ends all sessions on purpose.
+    /// Shuts down all sessions administratively.
     pub fn stop(&mut self) {
         let peers = mem::take(&mut self.peers);
         self.end(peers);
     }
 
-    /// The state of the session with each peer that is watched.
+    /// Returns the session state of each monitored peer.
     pub fn states(&self) -> impl Iterator<Item = (IpAddr, State)> {
         let watched = self.peers.iter().filter(|(_, peer)| peer.is_watched);
         watched.map(|(address, peer)| (*address, peer.session.state()))
     }
 
-    /// When [`Monitor::tick`] is due.
+    /// Returns the time at which [`Monitor::tick`] must be called next.
     pub fn deadline(&self) -> Option<Moment> {
         self.peers.values().filter_map(Peer::deadline).min()
     }
 
-    /// Returns what the monitor asks for and reports, in order.
+    /// Removes and returns the pending actions and events, in order.
     pub fn take_outputs(&mut self) -> Vec<MonitorOutput> {
         mem::take(&mut self.outputs)
     }
 
-    /// Takes in a datagram that came from this link.
+    /// Processes a BFD datagram from a directly connected peer.
     pub fn receive(&mut self, from: IpAddr, datagram: &[u8], now: Moment) {
         if let Some(packet) = Packet::decode(datagram) {
             self.advance(from, now, |session| session.receive(&packet, now));
         }
     }
 
-    /// Takes in that a peer's kernel has answered: it runs, whether a process listens there or not.
+    /// Records that a peer's kernel has answered a probe, and schedules the next probe. Both an accepted connection
+    /// (`is_listening`) and a refused one prove that the kernel is running.
     pub fn kernel_answered(&mut self, address: IpAddr, is_listening: bool, now: Moment) {
         if let Some(check) = self.peers.get_mut(&address).and_then(|peer| peer.check.as_mut()) {
             let pause = if is_listening { LONG_PAUSE } else { PAUSE };
@@ -142,7 +149,7 @@ impl Monitor {
         }
     }
 
-    /// Does what is due by time.
+    /// Handles expired timers.
     pub fn tick(&mut self, now: Moment) {
         let is_due = |peer: &Peer| peer.deadline().is_some_and(|at| at <= now);
         let due = self.peers.iter().filter(|(_, peer)| is_due(peer)).map(|(address, _)| *address);
@@ -163,7 +170,7 @@ impl Monitor {
         self.outputs.extend(last);
     }
 
-    /// Takes a session a step further, and follows its state.
+    /// Applies `step` to a peer's session, queues the session's packets, and handles any change of its state.
     fn advance(&mut self, address: IpAddr, now: Moment, step: impl FnOnce(&mut Session)) {
         let Some(peer) = self.peers.get_mut(&address) else { return };
         let was_up = peer.session.state() == State::Up;
@@ -180,7 +187,7 @@ impl Monitor {
             self.outputs.push(MonitorOutput::Up(address));
         } else if was_up && !is_up {
             if peer.watch.asks_kernel {
-                // Also when the peer has ended the session itself: its machine may be about to stop.
+                // Probe even if the peer shut the session down itself: its machine may be about to stop.
                 peer.check = Some(KernelCheck { unanswered: 0, ask_at: now });
             } else if !peer.session.is_ended_by_peer() {
                 self.outputs.push(MonitorOutput::Failed(address, Failure::Bfd));
@@ -188,7 +195,7 @@ impl Monitor {
         }
     }
 
-    /// Asks the kernel of a peer if that is due, or gives up.
+    /// Probes a peer's kernel if a probe is due, or reports a failure after too many unanswered probes.
     fn check_kernel(&mut self, address: IpAddr, now: Moment) {
         let Some(peer) = self.peers.get_mut(&address) else { return };
         let Some(check) = peer.check.filter(|check| check.ask_at <= now) else { return };
@@ -201,11 +208,12 @@ impl Monitor {
 }
 
 impl Peer {
-    /// Whether the session can go on if the peer is watched like this from now on.
+    /// Returns true if the session can continue with the new monitoring settings.
     fn goes_on(&self, watch: Option<Watch>) -> bool {
         match watch {
             Some(watch) => watch == self.watch,
-            // Two nodes would never end it, and each asks the other's kernel.
+            // Keep an unmonitored session only with a router. Between two nodes, neither side would ever end it, and ending it
+            // is harmless because each node probes the other's kernel.
             None => !self.watch.asks_kernel && self.session.state() == State::Up,
         }
     }

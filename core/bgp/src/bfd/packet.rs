@@ -1,4 +1,4 @@
-//! The control packet (RFC 5880, section 4.1).
+//! The BFD control packet (RFC 5880, section 4.1).
 
 use std::fmt;
 use std::num::{NonZeroU8, NonZeroU32};
@@ -16,42 +16,43 @@ const AUTHENTICATION: u8 = 0x04;
 const DEMAND: u8 = 0x02;
 const MULTIPOINT: u8 = 0x01;
 
-/// The state of a session.
+/// The state of a BFD session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum State {
-    /// One side has ended the session on purpose.
+    /// The session was shut down administratively.
     AdminDown = 0,
-    /// This side does not hear the other one.
+    /// No packets are received from the peer.
     Down = 1,
-    /// This side hears the other one, which may not hear this one yet.
+    /// Packets are received from the peer, but the peer may not receive this side's packets yet.
     Init = 2,
-    /// Both sides hear each other.
+    /// Packets are received in both directions.
     Up = 3,
 }
 
-/// A packet that one side sends to the other.
+/// A BFD control packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Packet {
     /// The sender's state.
     pub state: State,
-    /// Why that state changed last: a code below 32.
+    /// Diagnostic code (below 32): the reason for the sender's last state change.
     pub diagnostic: u8,
-    /// The sender asks for a packet with `is_final`.
+    /// Poll bit: the sender requests a packet with `is_final` set.
     pub poll: bool,
-    /// The packet answers one with `poll`.
+    /// Final bit: this packet answers a packet with `poll` set.
     pub is_final: bool,
-    /// The sender wants no regular packets as long as both sides are up.
+    /// Demand bit: the sender wants no periodic packets while both sides are up.
     pub demand: bool,
-    /// How many of the sender's packets in a row have to be missing until it counts as gone.
+    /// Detect Mult: the number of consecutive missed packets after which the sender is considered down.
     pub multiplier: NonZeroU8,
-    /// The sender's number of the session.
+    /// My Discriminator: the sender's ID for the session.
     pub from: NonZeroU32,
-    /// The receiver's number of the session, if the sender knows it.
+    /// Your Discriminator: the receiver's ID for the session, if the sender knows it.
     pub to: Option<NonZeroU32>,
-    /// The sender sends no more often than this.
+    /// Desired Min TX Interval: the minimum interval between packets that the sender transmits.
     pub min_send: Duration,
-    /// The sender wants packets no more often than this; with zero none.
+    /// Required Min RX Interval: the minimum interval between packets that the sender wants to receive. Zero means that it
+    /// wants no periodic packets.
     pub min_receive: Duration,
 }
 
@@ -62,7 +63,7 @@ impl fmt::Display for State {
 }
 
 impl State {
-    /// The state of two bits.
+    /// Decodes the two-bit State field.
     fn of(bits: u8) -> State {
         match bits {
             0 => State::AdminDown,
@@ -74,13 +75,13 @@ impl State {
 }
 
 impl Packet {
-    /// Reads a datagram. None if it must be discarded whatever the session is (section 6.8.6).
+    /// Parses a datagram. Returns `None` if it must be discarded regardless of session state (RFC 5880, section 6.8.6).
     pub fn decode(datagram: &[u8]) -> Option<Packet> {
         let mut reader = Reader(datagram);
         let [first, second, multiplier, length] = reader.array::<4>()?;
         let has = |flag: u8| second & flag != 0;
         let is_whole = (LENGTH..=datagram.len()).contains(&usize::from(length));
-        // No session here uses authentication, so a packet with it belongs to none.
+        // Authentication is not supported, so a packet that uses it cannot belong to any session.
         if first >> 5 != VERSION || !is_whole || has(AUTHENTICATION) || has(MULTIPOINT) {
             return None;
         }
@@ -100,14 +101,14 @@ impl Packet {
         (packet.to.is_some() || begins).then_some(packet)
     }
 
-    /// The datagram.
+    /// Encodes the packet as a datagram.
     pub fn encode(&self) -> Vec<u8> {
         let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
         let flags = flag(self.poll, POLL) | flag(self.is_final, FINAL) | flag(self.demand, DEMAND);
         let (first, second) = ((VERSION << 5) | self.diagnostic, ((self.state as u8) << 6) | flags);
         let mut datagram = vec![first, second, self.multiplier.get(), byte(LENGTH)];
         let to = self.to.map_or(0, NonZeroU32::get);
-        // The last number is for echo packets, of which this side wants none.
+        // The last field is Required Min Echo RX Interval. Zero means that this side accepts no echo packets.
         let numbers = [self.from.get(), to, micros(self.min_send), micros(self.min_receive), 0];
         datagram.extend(numbers.into_iter().flat_map(u32::to_be_bytes));
         datagram
@@ -137,7 +138,7 @@ mod tests {
         }
     }
 
-    /// The numbers are 200,000 and 300,000 µs.
+    /// Checks the wire format. The intervals in the expected bytes are 200,000 and 300,000 µs.
     #[test]
     fn it_is_as_in_the_rfc() {
         let bytes: [[u8; 4]; 6] = [
@@ -152,7 +153,7 @@ mod tests {
         assert_eq!(Packet::decode(&bytes.concat()), Some(packet()));
     }
 
-    /// RFC 5880, section 6.8.6, in its order.
+    /// Checks the discard rules of RFC 5880, section 6.8.6, in the order in which it lists them.
     #[test]
     fn packets_that_must_be_discarded_are() {
         let changed = |change: fn(&mut Vec<u8>)| {
@@ -164,7 +165,7 @@ mod tests {
         assert_eq!(changed(|datagram| datagram[0] = 0x43), None, "version 2");
         assert_eq!(changed(|datagram| datagram[3] = 23), None, "a length that is too short");
         assert_eq!(changed(|datagram| datagram[3] = 25), None, "a length beyond the datagram");
-        assert_eq!(changed(|datagram| datagram.truncate(23)), None, "a datagram that is cut");
+        assert_eq!(changed(|datagram| datagram.truncate(23)), None, "a truncated datagram");
         assert_eq!(changed(|datagram| datagram[2] = 0), None, "no multiplier");
         assert_eq!(changed(|datagram| datagram[1] |= MULTIPOINT), None);
         assert_eq!(changed(|datagram| datagram[4..8].fill(0)), None, "no sender");
@@ -175,6 +176,6 @@ mod tests {
             datagram[8..12].fill(0);
         });
         assert_eq!(begins, Some(Packet { state: State::Down, poll: false, to: None, ..packet() }));
-        assert_eq!(changed(|datagram| datagram.push(0)), Some(packet()), "bytes behind it are ignored");
+        assert_eq!(changed(|datagram| datagram.push(0)), Some(packet()), "trailing bytes are ignored");
     }
 }

@@ -1,4 +1,4 @@
-//! The state machine between two systems (RFC 5880, section 6), in asynchronous mode.
+//! The state machine of a BFD session (RFC 5880, section 6), in asynchronous mode.
 
 use std::mem;
 use std::num::{NonZeroU8, NonZeroU32};
@@ -7,34 +7,34 @@ use std::time::Duration;
 use super::{Packet, State};
 use crate::Moment;
 
-/// The shortest time between two packets while a session is not up (section 6.8.3).
+/// Minimum transmit interval while a session is not up (RFC 5880, section 6.8.3).
 const SLOW: Duration = Duration::from_secs(1);
 
-// Why the state changed last: diagnostic codes of section 4.1.
+// Diagnostic codes, which give the reason for the last state change (RFC 5880, section 4.1).
 const NO_DIAGNOSTIC: u8 = 0;
 const DETECTION_TIME_EXPIRED: u8 = 1;
 const NEIGHBOR_SIGNALED_DOWN: u8 = 3;
 const ADMINISTRATIVELY_DOWN: u8 = 7;
 
-/// How fast a session notices that the other side is gone.
+/// BFD timers, which determine how fast a session detects that the peer is down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// The time between two packets, in both directions, unless the other side wants more.
+    /// Interval between packets in both directions, unless the peer requires a longer one.
     pub interval: Duration,
-    /// How many packets of this side in a row have to be missing until the other side takes it to be gone.
+    /// Number of consecutive missed packets after which the peer considers this side down.
     pub multiplier: NonZeroU8,
 }
 
-/// A session with one other system.
+/// A BFD session with one peer.
 #[derive(Debug)]
 pub struct Session {
     timing: Timing,
     discriminator: NonZeroU32,
     state: State,
     diagnostic: u8,
-    /// The other side's last packet. None if it has not been heard for the detection time.
+    /// The last packet received from the peer. `None` if no packet has arrived within the detection time.
     heard: Option<Packet>,
-    /// This side sends at another pace since a moment ago, and the other one has not confirmed it yet.
+    /// True during a Poll Sequence: this side has changed its transmit interval, and the peer has not confirmed the change yet.
     is_polling: bool,
     send_at: Option<Moment>,
     expires_at: Option<Moment>,
@@ -43,8 +43,8 @@ pub struct Session {
 }
 
 impl Session {
-    /// A session that begins now. No other session of this system may have the same discriminator. `random` spreads
-    /// the packets.
+    /// Creates a session that starts at `now`. The discriminator must be unique among this system's sessions. `random` seeds
+    /// the packet jitter.
     pub fn new(timing: Timing, discriminator: NonZeroU32, random: u64, now: Moment) -> Session {
         Session {
             timing,
@@ -60,17 +60,17 @@ impl Session {
         }
     }
 
-    /// The state of this side.
+    /// Returns the local session state.
     pub fn state(&self) -> State {
         self.state
     }
 
-    /// Whether the other side has ended the session on purpose, which is no failure (RFC 5882, section 3.2).
+    /// Returns true if the peer has shut the session down administratively, which is not a failure (RFC 5882, section 3.2).
     pub fn is_ended_by_peer(&self) -> bool {
         self.heard.is_some_and(|packet| packet.state == State::AdminDown)
     }
 
-    /// When [`Session::tick`] is due.
+    /// Returns the time at which [`Session::tick`] must be called next.
     pub fn deadline(&self) -> Option<Moment> {
         [self.send_at, self.expires_at].into_iter().flatten().min()
     }
@@ -80,7 +80,7 @@ impl Session {
         mem::take(&mut self.packets)
     }
 
-    /// Takes in a packet of the other side (section 6.8.6).
+    /// Processes a packet from the peer (RFC 5880, section 6.8.6).
     pub fn receive(&mut self, packet: &Packet, now: Moment) {
         if packet.to.is_some_and(|to| to != self.discriminator) {
             return;
@@ -102,17 +102,17 @@ impl Session {
         if has_changed || packet.poll {
             self.send(packet.poll, now);
         } else {
-            // The other side may want packets at another pace than before.
+            // The peer may have requested a different interval, so reschedule the next packet.
             let soon = self.pace().map(|pace| now + pace);
             self.send_at = soon.map(|soon| self.send_at.map_or(soon, |at| at.min(soon)));
         }
     }
 
-    /// Does what is due by time.
+    /// Handles expired timers: detects a silent peer, and sends the periodic packet.
     pub fn tick(&mut self, now: Moment) {
         if self.expires_at.is_some_and(|at| at <= now) {
             (self.heard, self.expires_at) = (None, None);
-            // Also where the other side wanted no packets: it may be another system now.
+            // Send even if the peer had asked for no packets: a different system may have its address now.
             self.send_at = Some(now);
             if self.state != State::Down {
                 self.enter(State::Down, DETECTION_TIME_EXPIRED);
@@ -123,7 +123,7 @@ impl Session {
         }
     }
 
-    /// Ends the session on purpose. Returns the datagram that tells the other side.
+    /// Shuts the session down administratively. Returns the AdminDown datagram to send to the peer.
     pub fn end(self) -> Vec<u8> {
         let last = self.packet(false);
         Packet { state: State::AdminDown, diagnostic: ADMINISTRATIVELY_DOWN, poll: false, ..last }.encode()
@@ -131,11 +131,12 @@ impl Session {
 
     fn enter(&mut self, state: State, diagnostic: u8) {
         (self.state, self.diagnostic) = (state, diagnostic);
-        // An established session is faster, which the other side has to confirm (section 6.8.3).
+        // An established session transmits faster. The peer must confirm the new interval in a Poll Sequence (RFC 5880, section
+        // 6.8.3).
         self.is_polling = state == State::Up;
     }
 
-    /// Sends a packet now, and plans the next one.
+    /// Sends a packet now, and schedules the next one.
     fn send(&mut self, is_final: bool, now: Moment) {
         self.packets.push(self.packet(is_final).encode());
         let pace = self.pace();
@@ -146,7 +147,7 @@ impl Session {
         Packet {
             state: self.state,
             diagnostic: self.diagnostic,
-            // Never both (section 6.5).
+            // A packet must not have both the Poll and the Final bit (RFC 5880, section 6.5).
             poll: self.is_polling && !is_final,
             is_final,
             demand: false,
@@ -163,7 +164,7 @@ impl Session {
         if is_up { self.timing.interval } else { self.timing.interval.max(SLOW) }
     }
 
-    /// The time between two packets; None while the other side wants none (section 6.8.7).
+    /// Returns the transmit interval, or `None` while the peer wants no periodic packets (RFC 5880, section 6.8.7).
     fn pace(&self) -> Option<Duration> {
         let Some(heard) = &self.heard else { return Some(self.min_send()) };
         let are_up = (self.state, heard.state) == (State::Up, State::Up);
@@ -171,13 +172,13 @@ impl Session {
         (!is_silenced).then(|| self.min_send().max(heard.min_receive))
     }
 
-    /// Shortens a time by up to a quarter, so that systems do not send in step (section 6.8.7).
+    /// Applies jitter: shortens an interval by up to 25%, so that systems do not synchronize (RFC 5880, section 6.8.7).
     fn spread(&mut self, pace: Duration) -> Duration {
-        // Xorshift: packets only have to be spread.
+        // Xorshift is good enough, because jitter does not need to be unpredictable.
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;
         self.random ^= self.random << 17;
-        // If a single missing packet ends the session, none may be sent at the last moment.
+        // With a multiplier of 1, one late packet ends the session, so use at most 90% of the interval.
         let most = if self.timing.multiplier == NonZeroU8::MIN { 90 } else { 100 };
         let percent = 75 + u32::try_from(self.random % (most - 74)).unwrap_or_default();
         pace * percent / 100

@@ -1,7 +1,7 @@
-//! Keeps forwarding on where other programs have come to depend on it.
+//! Keeps IP forwarding enabled during an uninstall if other programs depend on it.
 //!
-//! Docker, podman and libvirt switch forwarding on only if it is off. If the agent was first, restoring the old value would cut off
-//! their containers and virtual machines.
+//! Docker, podman and libvirt enable forwarding only if it is off. If the agent enabled it before they started, restoring the
+//! old value would cut off their containers and virtual machines.
 
 use std::collections::BTreeSet;
 
@@ -11,17 +11,18 @@ use tartan_model::{Family, IfName};
 
 use super::places::Places;
 
-/// The bridges of other programs that need forwarding, by family.
+/// Bridges of other programs that need IP forwarding, each with its address family.
 pub(super) struct Forwarding(BTreeSet<(Family, IfName)>);
 
 impl Forwarding {
-    /// Looks for such bridges. An unreadable kernel is reported by the steps that clear it.
+    /// Finds the bridges that need forwarding. Errors are ignored here, because the steps that clean up the kernel report them.
     pub(super) fn find(places: &Places) -> Forwarding {
         let bridges = Leftovers::open(places.pins.clone()).and_then(|mut kernel| kernel.routed_bridges());
         Forwarding(bridges.unwrap_or_default())
     }
 
-    /// Removes the settings that have to stay from those to restore. Returns a note for each family that keeps forwarding.
+    /// Removes the forwarding sysctls that must stay enabled from `saved`, the list of settings to restore. Returns a note for
+    /// each address family that keeps forwarding.
     pub(super) fn keep(&self, saved: &mut Vec<Saved>) -> Vec<String> {
         let mut notes = Vec::new();
         for family in Family::ALL {

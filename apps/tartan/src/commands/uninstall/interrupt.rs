@@ -1,4 +1,4 @@
-//! Ctrl-C while things are being removed.
+//! Handles Ctrl-C during an uninstall.
 
 use std::thread;
 
@@ -7,18 +7,18 @@ use nix::sys::signal::{SigSet, Signal, raise};
 
 use crate::output::say;
 
-/// From now on Ctrl-C says what is left to do, and then ends the program as before.
+/// Starts a thread that waits for Ctrl-C, tells the user how to finish the uninstall, and then lets the signal end the program.
 ///
 /// # Errors
-/// When the signal cannot be waited for.
+/// Fails if the signal cannot be blocked or the thread cannot be started.
 pub(super) fn explain_interrupts() -> Result<()> {
     let signals = SigSet::from(Signal::SIGINT);
-    // Threads that start later block it, too.
+    // Threads that start later inherit the signal mask, so they block SIGINT too.
     signals.thread_block().context("cannot block signals")?;
     let wait = move || {
         if let Ok(signal) = signals.wait() {
             say(format_args!("interrupted halfway: run the same command again to remove the rest"));
-            // If that fails, the program goes on and removes the rest itself.
+            // If raising the signal fails, the program continues and finishes the uninstall.
             let _ = signals.thread_unblock().and_then(|()| raise(signal));
         }
     };

@@ -1,4 +1,4 @@
-//! Where things of ours are on this node: what the agent's configuration says, or what is usual.
+//! Locations of Tartan's files on this node, taken from the agent's configuration or from the defaults.
 
 use std::env;
 use std::fs;
@@ -16,17 +16,18 @@ use crate::client::target::Shared;
 use crate::commands::setup::podman;
 use crate::input::usage::Usage;
 
-/// The store that is the Kubernetes API.
+/// Value of the `store` setting that selects the Kubernetes API.
 pub(super) const KUBERNETES: &str = "kubernetes";
 const STATE: &str = "/var/lib/tartan";
 const RUN: &str = "/run/tartan";
 const CNI_CONFIG: &str = "/etc/cni/net.d";
 const CNI_PLUGINS: &str = "/opt/cni/bin";
 const DOCKER: &str = "/run/docker.sock";
-/// The longest configuration file that an agent reads.
+/// Maximum size in bytes of a configuration file that an agent reads.
 const MAX_FILE: u64 = 64 << 10;
 
-/// The keys of the agent's configuration that tell where something is; of others the agent judges.
+/// The keys of the agent's configuration that uninstall needs to locate things. Other keys are ignored: the agent validates
+/// them.
 #[derive(Debug, Default, Deserialize)]
 struct Configured {
     store: Option<String>,
@@ -44,43 +45,45 @@ struct Configured {
     docker_socket: Option<PathBuf>,
 }
 
-/// Where things are.
+/// Locations of the agent's files, sockets and store on this node.
 #[derive(Debug)]
 pub(crate) struct Places {
-    /// The configuration, which stays.
+    /// The agent's configuration file. Uninstall does not remove it.
     pub(crate) config: Option<PathBuf>,
     pub(crate) store: String,
-    /// What etcd is reached by, if the store is one.
+    /// Certificates and credentials for etcd, if the store is etcd.
     pub(crate) etcd: EtcdFiles,
     pub(crate) state: PathBuf,
     pub(crate) run: PathBuf,
-    /// Where an agent's programs are pinned.
+    /// Directory in which the agent's BPF programs are pinned.
     pub(crate) pins: Pins,
-    /// Where kernel settings are.
+    /// Directory of the sysctl files.
     pub(crate) settings: PathBuf,
-    /// The socket that metrics are served at, if it is one with a name.
+    /// Path of the metrics socket, if metrics are served on a Unix socket.
     pub(crate) metrics: Option<PathBuf>,
     pub(crate) cni_config: PathBuf,
     pub(crate) cni_plugins: PathBuf,
-    /// The root folder, if this is the agent of the machine: only that one has a part in Docker's and podman's configuration.
+    /// The root directory, if this is the machine's main agent (default run directory, not in a lab). Only that agent changes
+    /// Docker's and podman's configuration.
     pub(crate) machine: Option<PathBuf>,
-    /// Docker's socket, if the agent asks it.
+    /// Docker's socket, if the agent uses it.
     pub(crate) docker: Option<PathBuf>,
-    /// The namespace of a lab's node.
+    /// Network namespace of the node, if it is a lab node.
     netns: Option<PathBuf>,
 }
 
 impl Places {
-    /// By flags, the environment and the file, in this order, as the agent does. What etcd is reached by, where metrics are
-    /// served, and the folders of programs and settings have no flags here: whoever gave the agent flags for them sets the
-    /// variables that stand for them.
+    /// Resolves each location from flags, the environment and the configuration file, in this order, as the agent does.
+    ///
+    /// This command has no flags for the etcd credentials, the metrics address, or the BPF and sysctl directories. A user who
+    /// passed those to the agent as flags must set the equivalent environment variables.
     pub(crate) fn find(shared: &Shared, args: &Uninstall) -> Result<Places> {
         if shared.socket.is_some() {
             let usage =
                 "uninstall finds the agent through its configuration file: use --config, not --socket";
             return Err(Usage(usage.into()).into());
         }
-        // Refuses one without the other.
+        // Rejects `--lab` without `--node`, and the reverse.
         shared.socket()?;
         let lab = shared.lab.as_ref().zip(shared.node.as_ref()).map(|(lab, node)| in_lab(lab, node));
         let lab = lab.transpose()?;
@@ -124,7 +127,7 @@ impl Places {
                 password: path_in("TARTAN_ETCD_PASSWORD_FILE").or(configured.etcd_password_file),
             },
             machine,
-            // An empty one says that the agent does not ask.
+            // An empty path means that the agent does not use Docker.
             docker: env::var_os("TARTAN_DOCKER_SOCKET")
                 .map(PathBuf::from)
                 .or(configured.docker_socket)
@@ -136,7 +139,7 @@ impl Places {
         })
     }
 
-    /// Everything from here on happens in the namespace of the node.
+    /// Enters the network namespace of the lab node. Does nothing outside a lab.
     pub(crate) fn enter(&self) -> Result<()> {
         let Some(path) = &self.netns else { return Ok(()) };
         let netns = netns::open(path).context("cannot find the lab's node")?;
@@ -155,7 +158,7 @@ impl Places {
         self.state.join("node.json")
     }
 
-    /// Where podman keeps its networks.
+    /// Returns the directory of podman's network definitions.
     pub(crate) fn podman_networks(&self) -> Option<PathBuf> {
         self.machine.as_ref().map(|root| root.join(podman::NETWORKS))
     }
@@ -164,13 +167,13 @@ impl Places {
         self.state.join("sysctls.json")
     }
 
-    /// The file of an SQLite store.
+    /// Returns the path of the database file, if the store is SQLite.
     pub(crate) fn database(&self) -> Option<PathBuf> {
         self.store.strip_prefix("sqlite://").filter(|path| path.starts_with('/')).map(PathBuf::from)
     }
 }
 
-/// What a variable says; an empty one says nothing.
+/// Returns the path in an environment variable. An empty variable counts as unset.
 fn path_in(variable: &str) -> Option<PathBuf> {
     env::var_os(variable).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
@@ -181,7 +184,7 @@ fn text_in(variable: &str) -> Result<Option<String>, Usage> {
     path_in(variable).map(text).transpose().map_err(wrong)
 }
 
-/// The socket's name, where metrics are served at one: `unix:/PATH` or `/PATH`.
+/// Returns the socket's path if the metrics address is a Unix socket: `unix:/PATH` or `/PATH`.
 fn unix_socket(listen: String) -> Option<PathBuf> {
     let path = listen.strip_prefix("unix:").unwrap_or(&listen);
     path.starts_with('/').then(|| path.into())
@@ -195,7 +198,8 @@ fn in_lab(lab: &str, node: &str) -> Result<(PathBuf, PathBuf), Usage> {
     Ok((lab.files(&node).directory().to_path_buf(), netns))
 }
 
-/// A file that was named must be there.
+/// Reads the agent's configuration file. A missing file is an error only if `must` is true, that is, if the user named the
+/// file.
 fn read(path: &Path, must: bool) -> Result<Configured, Usage> {
     let wrong = |what: String| Usage(format!("{}: {what}; nothing was changed", path.display()));
     match fs::metadata(path) {

@@ -1,4 +1,4 @@
-//! What the store has of this node, where no agent took it out.
+//! Removes this node's entries from the store when no agent has removed them.
 
 use std::fmt;
 use std::fs;
@@ -12,17 +12,17 @@ use tartan_store_etcd::{Etcd, EtcdUrl};
 
 use super::places::{KUBERNETES, Places};
 
-/// The store that is the nodes themselves.
+/// Value of the `store` setting that selects the gossip store, which the nodes replicate among themselves.
 const GOSSIP: &str = "gossip";
 
-/// The id as the agent keeps it.
+/// The node ID as the agent saves it in `node.json`.
 #[derive(Deserialize)]
 struct Kept {
     id: NodeId,
 }
 
-/// This node's id, if it is still known, and if the store is one that we write to. Objects in Kubernetes are deleted by
-/// `kubectl tartan uninstall`, and go with the Node.
+/// Returns this node's saved ID. Returns `None` if the file cannot be read, or if the store is Kubernetes: its objects are
+/// deleted by `kubectl tartan uninstall`, or together with the Node.
 fn id(places: &Places) -> Option<NodeId> {
     if places.store == KUBERNETES {
         return None;
@@ -31,18 +31,19 @@ fn id(places: &Places) -> Option<NodeId> {
     Some(kept.id)
 }
 
-/// Why nothing can be done there, and what a person can do: the id is told because the file that has it goes.
+/// Returns a message that says why the store cannot be updated, and how to remove the node from another node. The message
+/// includes the ID, because uninstall deletes the file that holds it.
 fn elsewhere(why: &dyn fmt::Display, id: NodeId) -> String {
     format!(
         "cannot remove this node from the store: {why}; if `tartan nodes` still lists this node, run `tartan node leave {id}` on another node"
     )
 }
 
-/// The store, or why it cannot be asked.
+/// Opens the store, or returns why it cannot be opened.
 fn open(places: &Places) -> Result<Arc<dyn Store>, String> {
     let wrong = |error: &dyn fmt::Display| format!("{}: {error}", places.store);
     if let Some(file) = places.database() {
-        // Opening would make one.
+        // Opening a missing database file would create it.
         if !file.exists() {
             return Err(wrong(&"there is no such file"));
         }
@@ -56,7 +57,8 @@ fn open(places: &Places) -> Result<Arc<dyn Store>, String> {
     Ok(Arc::new(Etcd::open(url, &places.etcd).map_err(|error| wrong(&error))?))
 }
 
-/// What will be done there, or why nothing can be, for a person; none if there is nothing.
+/// Describes for the user what uninstall will change in the store, or why it cannot change the store. Returns `None` if there
+/// is nothing to do.
 pub(crate) fn plan(places: &Places) -> Option<String> {
     let id = id(places)?;
     match open(places).and_then(|store| known(store.as_ref(), id).map_err(|error| error.to_string())) {
@@ -66,12 +68,12 @@ pub(crate) fn plan(places: &Places) -> Option<String> {
     }
 }
 
-/// Whether the store has an entry of this node, and how many blocks.
+/// Returns whether the store has an entry for this node, and the number of blocks that the node holds.
 fn known(store: &dyn Store, id: NodeId) -> Result<(bool, usize), StoreError> {
     Ok((store.get(&EntryKey::Node(id).to_string())?.is_some(), blocks_of(store, id)?.len()))
 }
 
-/// Takes this node out.
+/// Removes this node from the store, and records the result in `outcome`.
 pub(crate) fn leave(places: &Places, outcome: &mut Uninstalled) {
     let Some(id) = id(places) else { return };
     match open(places).and_then(|store| take_out(store.as_ref(), id).map_err(|error| error.to_string())) {
@@ -92,7 +94,7 @@ fn take_out(store: &dyn Store, id: NodeId) -> Result<Vec<BlockKey>, StoreError> 
     Ok(freed)
 }
 
-/// The other nodes that the store knows; None if it cannot be asked.
+/// Returns the number of other nodes in the store, or `None` if the store cannot be read.
 pub(crate) fn others(places: &Places) -> Option<usize> {
     let own = id(places).map(|id| EntryKey::Node(id).to_string());
     let store = open(places).ok()?;

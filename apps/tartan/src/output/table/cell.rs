@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-/// Text from elsewhere must not steer the terminal.
+/// Replaces control characters with spaces, so that untrusted text cannot send escape sequences to the terminal.
 pub(super) fn clean(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }

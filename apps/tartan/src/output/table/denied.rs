@@ -1,4 +1,4 @@
-//! What was refused: a table of what guards counted, one of connections that policies refused, and one of requests.
+//! Tables of `tartan denied`: packets dropped by the per-pod guards, connections denied by policies, and denied HTTP requests.
 
 use tartan_api::explain::RuleName;
 use tartan_api::verb::{DeniedConnection, DeniedRequest, DeniedRow, End};
@@ -31,7 +31,7 @@ fn is_in(table: &Layout<'_>, row: &DeniedRow) -> bool {
     own.header == table.header
 }
 
-/// All tables, as far as there are rows.
+/// Renders each of the three tables that has at least one row.
 pub(crate) fn denied(rows: &[DeniedRow]) -> String {
     let table = |table: &Layout<'_>| {
         let mut rows = rows.iter().filter(|row| is_in(table, row)).map(cells).peekable();
@@ -41,15 +41,15 @@ pub(crate) fn denied(rows: &[DeniedRow]) -> String {
     if tables.is_empty() { "no denied packets\n".into() } else { tables.join("\n") }
 }
 
-/// The output of `tartan denied --follow`.
+/// State of the output of `tartan denied --follow`.
 #[derive(Debug, Default)]
 pub(crate) struct DeniedLines {
-    /// The header that the last row belongs to.
+    /// Header of the most recently printed row.
     header: &'static [&'static str],
 }
 
 impl DeniedLines {
-    /// Returns the next rows. On a terminal they are tables. In a pipe each is one line, and its header goes to standard error
+    /// Formats the next rows. A terminal gets tables. A pipe gets one line per row, and the header goes to standard error
     /// whenever the columns change.
     pub(crate) fn next(&mut self, rows: &[DeniedRow]) -> String {
         if Terminal::get().is_some() && !rows.is_empty() {
@@ -99,12 +99,12 @@ fn cells(row: &DeniedRow) -> Vec<String> {
     cells
 }
 
-/// A request as people write it; nothing of a connection that is none of HTTP.
+/// Formats an HTTP request as `METHOD host/path`. Returns `-` if the connection is not HTTP.
 fn request(method: &str, host: &str, path: &str) -> String {
     if method.is_empty() { "-".into() } else { format!("{method} {host}{path}") }
 }
 
-/// A reason for people; JSON and metrics keep the former words.
+/// Returns the display name of a denial reason. JSON and metrics keep the older names.
 pub(super) fn reason_word(reason: &str) -> &str {
     match reason {
         "across" => "cross-network",
@@ -131,7 +131,7 @@ fn port(connection: &DeniedConnection) -> String {
     }
 }
 
-/// A policy and its rule; `default` says that without one no rule is about the connection.
+/// Formats a policy and its matching rule. If no rule matched and `default` is true, appends "by default".
 pub(super) fn name(policy: &RuleName, default: bool) -> String {
     let namespace = policy.namespace.as_ref().map_or(String::new(), |namespace| format!("{namespace}/"));
     let which = match policy.index {
@@ -142,7 +142,7 @@ pub(super) fn name(policy: &RuleName, default: bool) -> String {
     format!("{} {namespace}{}{which}", kind(policy), policy.name)
 }
 
-/// The kind of a policy, with its group where another one has a kind of this name.
+/// Returns the kind of a policy, with its API group if another group has a kind with the same name.
 pub(super) fn kind(policy: &RuleName) -> String {
     let known = ObjectKind::of(policy.api_version.as_deref(), &policy.kind);
     known.map_or_else(|| policy.kind.clone(), |kind| kind.to_string())

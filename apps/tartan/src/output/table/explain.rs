@@ -1,4 +1,4 @@
-//! The answer of `tartan explain`.
+//! Formats the output of `tartan explain`.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,8 @@ use super::denied::kind;
 use super::{clean, flowed, some, weighted};
 use crate::output::terminal::Tone;
 
-/// Why a connection may be or may not, step by step. `unused` is a route that would lead to the server.
+/// Explains step by step why a connection is allowed or denied. `unused` is a BGP route to the server that was received but is
+/// not used.
 pub(crate) fn explanation(asked: &Explain, told: &Explanation, unused: Option<&BgpRouteRow>) -> String {
     let verdict = match told.verdict {
         Verdict::Allow if told.works() => Tone::Good.paint("allowed"),
@@ -67,12 +68,12 @@ pub(crate) fn explanation(asked: &Explain, told: &Explanation, unused: Option<&B
     flowed(&text)
 }
 
-/// A learned route in words.
+/// Describes a learned route: its destination, its next hops, and where it was learned.
 fn learned(route: &RouteRow) -> String {
     let hops: Vec<String> =
         route.next_hops.iter().map(|hop| format!("{} dev {}", weighted(hop), hop.dev)).collect();
     let from = match route.sources.as_slice() {
-        // An agent that was just started does not know yet who announces it.
+        // An agent that has just started does not know yet which peer announces the route.
         [] => String::from("earlier"),
         sources => format!("from {}", sources.join(", ")),
     };
@@ -82,7 +83,7 @@ fn learned(route: &RouteRow) -> String {
 fn rule(rule: &RuleName) -> String {
     let namespace = rule.namespace.as_ref().map_or(String::new(), |namespace| format!("{namespace}/"));
     let which = rule.index.map_or("no rule matches".into(), |index| format!("rule {index}"));
-    // Whoever writes an object may write another name there.
+    // The file name is untrusted: the author of an object can set it to any text.
     let source = rule.source.as_ref();
     let source = source.map_or(String::new(), |place| format!("  ({}:{})", clean(&place.file), place.line));
     format!("{} {namespace}{}, {which}{source}", kind(rule), rule.name)

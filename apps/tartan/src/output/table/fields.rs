@@ -1,11 +1,11 @@
-//! Fields that objects of several kinds have, as they stand in a cell.
+//! Formats fields that several kinds of objects share as table cells.
 
 use tartan_objects::label::{LabelSelector, Labels, Operator, Requirement};
 use tartan_objects::meta::Annotations;
 
 use super::some;
 
-/// How many rules a policy has in a direction, if it is about that.
+/// Formats the number of a policy's rules in one direction. `is_about` is false if the policy does not apply to that direction.
 pub(super) fn rules(is_about: bool, count: usize) -> String {
     match (is_about, count) {
         (false, _) => "-".into(),
@@ -23,7 +23,7 @@ pub(super) fn labels(labels: &Labels) -> String {
     or_none(labels.iter().map(|(key, value)| format!("{}={}", key.as_str(), value.as_str())).collect())
 }
 
-/// As kubectl writes selectors: `app=web,tier in (a,b),!old`.
+/// Formats a label selector as kubectl does: `app=web,tier in (a,b),!old`.
 pub(super) fn selector(selector: &LabelSelector) -> String {
     let equal =
         selector.match_labels.iter().map(|(key, value)| format!("{}={}", key.as_str(), value.as_str()));

@@ -11,7 +11,7 @@ use super::{Layout, clean};
 use crate::commands::flows::Breakage;
 use crate::output::terminal::{Terminal, Tone};
 
-/// The columns of `--follow`, which cannot know the widths in advance.
+/// Names and fixed widths of the columns of `--follow`. The widths are fixed because the rows are not known in advance.
 const LINE: [(&str, usize); 9] = [
     ("START", 24),
     ("STATE", 6),
@@ -57,11 +57,11 @@ const EDGE_COLUMNS: [&str; 13] = [
     "UNANSWERED",
     "STAGED",
 ];
-/// The number of columns that a pipe gets unless a flag asks for the newer ones.
+/// Number of columns of the flow table and of the summary table in piped output, unless a flag enables the newer columns.
 const STABLE_COLUMNS: [usize; 2] = [14, 10];
-/// A terminal of this width has room for the bytes and the Service.
+/// Minimum terminal width for showing the byte counts and the Service.
 const WIDE_TERMINAL: usize = 120;
-/// The width that a terminal's other columns need beside the two names.
+/// Total width of a terminal's columns other than the source and destination names.
 const OTHER_COLUMNS_WIDTH: usize = 36;
 
 /// Returns true if staged policies would deny traffic that is allowed now.
@@ -103,7 +103,7 @@ pub(crate) fn flows(rows: &[FlowRow], has_new_columns: bool) -> String {
     on_terminal(&header, if terminal.width >= WIDE_TERMINAL { 8 } else { 5 }, rows.iter().map(cells))
 }
 
-/// Returns the table of sums.
+/// Returns the summary table, which aggregates connections by source, destination, port and verdict.
 pub(crate) fn edges(rows: &[EdgeRow], has_new_columns: bool) -> String {
     let Some(terminal) = Terminal::get() else {
         let count = if has_new_columns { EDGE_COLUMNS.len() } else { STABLE_COLUMNS[1] };
@@ -126,7 +126,8 @@ pub(crate) fn edges(rows: &[EdgeRow], has_new_columns: bool) -> String {
     on_terminal(&header, if terminal.width >= WIDE_TERMINAL { 8 } else { 6 }, rows.iter().map(cells))
 }
 
-/// Joins the rows of all servers outside. A pipe has one such row for each client, port and verdict.
+/// Merges rows that differ only in the DNS name of an external server. Piped output has one row for all external servers per
+/// client, port and verdict.
 fn without_names(rows: &[EdgeRow]) -> Vec<EdgeRow> {
     let (mut joined, mut positions) = (Vec::<EdgeRow>::new(), BTreeMap::new());
     for row in rows {
@@ -173,7 +174,7 @@ fn piped(header: &[&str], count: usize, rows: impl ExactSizeIterator<Item = Vec<
     Layout { header, ..Layout::default() }.render(rows.map(|cells| cells.into_iter().take(count).collect()))
 }
 
-/// Shows the first `count` columns, and the last one below its row.
+/// Renders a table for a terminal: the first `count` columns, and the `REMARK` cell below its row.
 fn on_terminal(header: &[&str], count: usize, rows: impl ExactSizeIterator<Item = Vec<String>>) -> String {
     if rows.len() == 0 {
         return "no connections\n".into();
@@ -286,7 +287,7 @@ fn port(port: Option<u16>, protocol: &str) -> String {
     port.map_or_else(|| protocol.into(), |port| format!("{port}/{protocol}"))
 }
 
-/// Names the deciding policy and its rule. `otherwise` stands for the rule if none matched.
+/// Formats the deciding policy and its rule. `otherwise` is printed in place of the rule if no rule matched.
 fn rule(decision: &DecisionRow, otherwise: &str) -> String {
     match (&decision.policy, decision.rule) {
         (Some(policy), Some(rule)) => format!("{policy}, rule {rule}"),

@@ -1,4 +1,4 @@
-//! What a change does to connections, what is wrong with rules, and what a test of policies found.
+//! Tables for policy analysis: the effect of a change on connections, lint findings, and the results of policy tests.
 
 use std::collections::BTreeMap;
 
@@ -10,15 +10,15 @@ use super::denied::{end, name};
 use super::{Rows, lines};
 use crate::commands::policy::Difference;
 
-/// How many names of a group are shown; JSON has up to 20.
+/// Number of a group's names that a table shows. JSON output has up to 20.
 const SHOWN: usize = 4;
-/// Every port of a protocol that has some.
+/// The range of all ports.
 const ALL: &str = "1-65535";
 
-/// Ports by their protocol.
+/// Port ranges, by protocol name.
 type ByProtocol<'a> = BTreeMap<&'a str, &'a [String]>;
 
-/// The connections that a change is about; nothing if it is about none.
+/// Describes the connections that a planned change affects. Returns an empty string if it affects none.
 pub(super) fn connections(plan: &Plan) -> String {
     let mut text = String::new();
     for (verdicts_are, title) in [
@@ -44,7 +44,7 @@ pub(super) fn connections(plan: &Plan) -> String {
     text
 }
 
-/// Summarizes the changed verdicts in one line, without its end.
+/// Summarizes the changed verdicts in one line, without a trailing newline.
 pub(crate) fn changed_verdicts(plan: &Plan) -> String {
     let denied = plan.verdicts.iter().filter(|change| change.after == Verdict::Deny).count();
     format!(
@@ -53,7 +53,8 @@ pub(crate) fn changed_verdicts(plan: &Plan) -> String {
     )
 }
 
-/// One row for all protocols of the same ends. There is a column about requests only if a change is about some.
+/// Renders the changed verdicts. Changes that differ only in protocol share a row. The `REQUESTS` column appears only if a
+/// change affects specific HTTP requests.
 fn verdicts(changes: &[&VerdictChange]) -> String {
     let mut rows: Vec<(Vec<String>, ByProtocol<'_>)> = Vec::new();
     let are_about_requests = changes.iter().any(|change| requests(change).is_some());
@@ -76,7 +77,7 @@ fn verdicts(changes: &[&VerdictChange]) -> String {
     lines(header, rows.into_iter().map(row))
 }
 
-/// The requests that a change is about; None if it is about whole connections.
+/// Returns the HTTP requests that a change affects, or `None` if it affects whole connections.
 fn requests(change: &VerdictChange) -> Option<String> {
     let list = |calls: &[String]| if calls.is_empty() { "all".into() } else { calls.join(", ") };
     let [before, after] = [&change.calls_before, &change.calls_after];
@@ -88,7 +89,7 @@ fn requests(change: &VerdictChange) -> Option<String> {
     }
 }
 
-/// Ports of several protocols: `tcp 80,443; udp 53`.
+/// Formats the ports of several protocols: `tcp 80,443; udp 53`.
 pub(crate) fn ports(by_protocol: &ByProtocol<'_>) -> String {
     let is_whole = |protocol: &&str| by_protocol.get(*protocol).is_some_and(|ports| *ports == [ALL]);
     if ["tcp", "udp", "sctp"].iter().all(is_whole) {
@@ -102,12 +103,12 @@ pub(crate) fn ports(by_protocol: &ByProtocol<'_>) -> String {
     by_protocol.iter().map(of_protocol).collect::<Vec<_>>().join("; ")
 }
 
-/// The first names of a group, and how many more it has.
+/// Formats the first names of a group, and the number of remaining members.
 pub(crate) fn group(group: &PartyGroup) -> String {
     Names::first(SHOWN, group.names.iter()).among(group.count).to_string()
 }
 
-/// Living connections that would end.
+/// Renders the established connections that a change would cut.
 pub(crate) fn ending(connections: &[EndingConnection]) -> String {
     if connections.is_empty() {
         return "no connection would be cut\n".into();

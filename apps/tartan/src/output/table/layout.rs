@@ -1,4 +1,4 @@
-//! Arranges cells in columns: all of them for a pipe, and the most important ones so that they fit a terminal.
+//! Table layout. Piped output has all columns, and a terminal shows the most important columns, fitted to its width.
 
 use std::time::{Duration, SystemTime};
 
@@ -7,9 +7,9 @@ use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 use super::clean;
 use crate::output::terminal::{Terminal, Tone};
 
-/// Spaces between two columns in a pipe.
+/// Number of spaces between two columns in piped output.
 const GAP: usize = 3;
-/// Spaces between two columns on a terminal.
+/// Number of spaces between two columns on a terminal.
 const NARROW_GAP: usize = 2;
 /// A word of up to this many characters, such as an IPv6 address, is never broken.
 const LONGEST_WORD: usize = 43;
@@ -21,9 +21,9 @@ const INDENT: &str = "  ";
 pub(crate) struct Layout<'a> {
     /// The names of all columns. Scripts depend on their order, so new ones go last. Empty for a list of keys and values.
     pub(crate) header: &'a [&'a str],
-    /// The columns that a terminal shows, most important first. Empty for all but the notes.
+    /// The columns that a terminal shows, most important first. If empty, it shows all columns except those in `notes`.
     pub(crate) brief: &'a [&'a str],
-    /// The columns with sentences, which a terminal shows below their row.
+    /// Columns that hold sentences. A terminal shows them below their row.
     pub(crate) notes: &'a [&'a str],
 }
 
@@ -104,7 +104,7 @@ impl Layout<'_> {
         self.header.iter().position(|known| *known == name)
     }
 
-    /// Returns the places of the columns that a terminal shows.
+    /// Returns the indexes of the columns that a terminal shows.
     fn shown(&self, rows: &[Vec<String>]) -> impl Iterator<Item = usize> {
         let count = rows.iter().map(Vec::len).max().unwrap_or(0).max(self.header.len());
         let is_note = |place: &usize| self.header.get(*place).is_some_and(|name| self.notes.contains(name));
@@ -116,7 +116,8 @@ impl Layout<'_> {
     fn title(&self, place: usize) -> &str {
         match self.header.get(place).copied().unwrap_or_default() {
             "SINCE" => "AGE",
-            // After an object's name it is the file that the object came from. Elsewhere it is a client.
+            // In a table of objects (one with a `NAME` column), `FROM` is the object's source file. In other tables it is the
+            // client.
             "FROM" if self.header.contains(&"NAME") => "FILE",
             "WRITTEN" => "FILE",
             name => name,
@@ -144,7 +145,7 @@ impl Column {
     }
 }
 
-/// Returns a row, in several lines if cells are wider than their columns.
+/// Formats one row. It takes several lines if cells are wider than their columns.
 fn line(columns: &[Column], row: &[String], tone: impl Fn(usize) -> Option<Tone>) -> String {
     let cell = |column: &Column| wrapped(row.get(column.place).map_or("", String::as_str), column.width);
     let cells: Vec<Vec<String>> = columns.iter().map(cell).collect();
@@ -163,7 +164,7 @@ fn line(columns: &[Column], row: &[String], tone: impl Fn(usize) -> Option<Tone>
     text
 }
 
-/// Returns the color of a cell in the column, or after the key, with this name.
+/// Returns the color for a cell. `name` is the column's name, or the row's key in a list of keys and values.
 fn tone(name: &str, cell: &str) -> Option<Tone> {
     let is_state =
         ["STATE", "HEALTH", "HEALTHY", "OK", "ALIVE", "READY", "INSTALLED", "health"].contains(&name);
@@ -192,7 +193,7 @@ fn wrapped(text: &str, width: usize) -> Vec<String> {
         if !line.trim().is_empty() && visible_width(&line) + visible_width(word.trim_end()) > width {
             lines.push(std::mem::take(&mut line));
         }
-        // A space at the start of a line is what is left of a break after a comma.
+        // Drop a space at the start of a line. It is left over from a line break after a comma.
         for character in
             word.chars().filter(|_| word != " " || !line.is_empty() || lines.is_empty()).collect::<Vec<_>>()
         {
@@ -209,7 +210,7 @@ fn wrapped(text: &str, width: usize) -> Vec<String> {
     lines.iter().map(|line| line.trim_end().into()).collect()
 }
 
-/// Returns the width of a text without the marks of its colors.
+/// Returns the display width of a text, without its color marks.
 fn visible_width(text: &str) -> usize {
     text.chars().filter_map(UnicodeWidthChar::width).sum()
 }
@@ -230,7 +231,7 @@ pub(crate) fn flowed(text: &str) -> String {
     text.lines().map(flow).collect()
 }
 
-/// Returns a time as it is for a pipe, and as `5m ago` for a terminal.
+/// Formats a timestamp: unchanged for a pipe, and as an age such as `5m ago` for a terminal.
 pub(crate) fn when(time: &str) -> String {
     Terminal::get().and_then(|_| age(time)).map_or_else(|| time.into(), |age| age + " ago")
 }
@@ -252,21 +253,21 @@ fn short(duration: Duration) -> String {
     }
 }
 
-/// A row of a table.
+/// A value that can be shown as a table row.
 pub(crate) trait Rows {
-    /// The columns' names.
+    /// Names of all columns.
     const HEADER: &[&str];
-    /// The columns that a terminal shows. Empty for all but the notes.
+    /// The columns that a terminal shows. If empty, it shows all columns except those in `NOTES`.
     const BRIEF: &[&str] = &[];
     /// The columns that a terminal shows below their row.
     const NOTES: &[&str] = &[];
     /// The plural noun for the message about an empty table, as in "no pods".
     const PLURAL: &str;
-    /// The cells.
+    /// Returns the row's cells, in the order of `HEADER`.
     fn cells(&self) -> Vec<String>;
 }
 
-/// The table of these rows.
+/// Renders rows as a table, or returns a message such as "no pods" if there are none.
 pub(crate) fn render<T: Rows>(rows: &[T]) -> String {
     if rows.is_empty() {
         return format!("no {}\n", T::PLURAL);
@@ -274,7 +275,7 @@ pub(crate) fn render<T: Rows>(rows: &[T]) -> String {
     Layout { header: T::HEADER, brief: T::BRIEF, notes: T::NOTES }.render(rows.iter().map(T::cells))
 }
 
-/// Returns a table of which a terminal shows all columns. A header of nothing is left out.
+/// Renders a table with all columns, also on a terminal. An empty header is omitted.
 pub(super) fn lines(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
     Layout { header, ..Layout::default() }.render(rows)
 }

@@ -1,4 +1,4 @@
-//! The mesh, and who has which MAC address.
+//! Tables of the mesh's members and of MAC addresses.
 
 use tartan_api::mesh::{MeshMemberRow, MeshStatus};
 use tartan_api::verb::MacRow;
@@ -31,7 +31,7 @@ impl Rows for MacRow {
     }
 }
 
-/// The mesh in a line, and its nodes.
+/// Formats a one-line summary of the mesh, followed by the table of its nodes.
 pub(crate) fn mesh(status: &MeshStatus) -> String {
     let MeshStatus { mesh, founder, founded, members } = status;
     flowed(&format!("mesh {mesh}, created by {founder} at {founded}\n")) + &render(members)

@@ -1,4 +1,4 @@
-//! Answers of several nodes, for `kubectl tartan`.
+//! Formats responses from several nodes, for `kubectl tartan`.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use tartan_api::verb::{Status, Uninstalled};
 
 use super::{Layout, Rows, some_of, yes};
 
-/// A row for each node.
+/// Renders one status row per node. `missing` holds the nodes that did not respond, with the reason.
 pub(crate) fn statuses(nodes: &[(String, Status)], missing: &BTreeMap<String, String>) -> String {
     let row = |(node, status): &(String, Status)| {
         let (peers, reasons) = (status.peers, [status.reasons.as_slice(), &status.warnings].concat());
@@ -34,7 +34,7 @@ pub(crate) fn statuses(nodes: &[(String, Status)], missing: &BTreeMap<String, St
     layout.render(rows.into_iter())
 }
 
-/// The rows of all nodes, each behind the name of the node that answered.
+/// Renders the rows of all nodes in one table. The first column names the node that returned the row.
 pub(crate) fn by_node<T: Rows>(nodes: &[(String, Vec<T>)]) -> String {
     let header: Vec<&str> = ["ON NODE"].iter().chain(T::HEADER).copied().collect();
     let row = |(node, row): (&String, &T)| [vec![node.clone()], row.cells()].concat();
@@ -46,7 +46,7 @@ pub(crate) fn by_node<T: Rows>(nodes: &[(String, Vec<T>)]) -> String {
     if rows.is_empty() { format!("no {}\n", T::PLURAL) } else { layout.render(rows.into_iter()) }
 }
 
-/// A part for each node, under its name.
+/// Formats one section per node, headed by the node's name.
 pub(crate) fn parts<T>(nodes: &[(String, T)], text: impl Fn(&T) -> String) -> String {
     nodes.iter().map(|(node, answer)| format!("node {node}:\n{}\n", text(answer))).collect()
 }
@@ -65,7 +65,8 @@ pub(crate) fn cluster_uninstall_plan(nodes: &BTreeMap<String, Vec<String>>) -> S
     text
 }
 
-/// Says from how many nodes Tartan was removed, or what failed, and what to do with the pods there.
+/// Describes the result of a cluster-wide uninstall: the failures, or else the number of nodes and what to do with the affected
+/// pods.
 pub(crate) fn cluster_uninstalled(
     nodes: &BTreeMap<String, Uninstalled>,
     pods: &BTreeMap<String, Vec<String>>,

@@ -1,4 +1,4 @@
-//! Tables of the objects that people write.
+//! Tables of configuration objects, for `tartan get`.
 
 use std::collections::BTreeMap;
 use tartan_api::verb::{ClusterEndpointRow, NodeRow};
@@ -11,7 +11,7 @@ use tartan_objects::policy::{Direction, NetworkPolicy};
 use super::fields::{labels, or_none, rules, selector, source};
 use super::{Layout, Rows, attachment, label_list, list, policies, render, some, yes};
 
-/// The objects of a kind that `get` found.
+/// Renders the table of `tartan get` for objects of one kind.
 pub(crate) fn objects(kind: ObjectKind, objects: &[Object]) -> String {
     macro_rules! table {
         ($variant:ident) => {{
@@ -39,7 +39,7 @@ pub(crate) fn objects(kind: ObjectKind, objects: &[Object]) -> String {
     }
 }
 
-/// Returns the table of `tartan get pods`: the Pod objects, and the running pods that have none.
+/// Returns the table of `tartan get pods`: the Pod objects, and the running pods that have no Pod object.
 pub(crate) fn pods_with_objects(objects: &[Object], running: &[ClusterEndpointRow]) -> String {
     let mut rows: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for object in objects {
@@ -62,7 +62,7 @@ pub(crate) fn pods_with_objects(objects: &[Object], running: &[ClusterEndpointRo
     if rows.is_empty() { "no Pods\n".into() } else { layout.render(rows.into_values()) }
 }
 
-/// Returns the table of `tartan get nodes`: the Node objects, and the nodes of the cluster that have none.
+/// Returns the table of `tartan get nodes`: the Node objects, and the cluster's nodes that have no Node object.
 pub(crate) fn nodes_with_objects(objects: &[Object], nodes: &[NodeRow]) -> String {
     let mut rows: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for object in objects {

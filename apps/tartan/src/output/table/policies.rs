@@ -1,4 +1,4 @@
-//! Tables of the objects that policies are made of, beside those that Kubernetes has itself.
+//! Tables of policy objects other than Kubernetes NetworkPolicy, such as Calico's policies, tiers and network sets.
 
 use tartan_model::Order;
 use tartan_objects::calico::{CalicoPolicySpec, FailsafePort, ObjectSelector, StagedAction};
@@ -11,7 +11,7 @@ use tartan_objects::service::ServicePort;
 use super::fields::{labels, or_none, rules, selector};
 use super::{lines, list, some, yes};
 
-/// The objects of a kind.
+/// Renders the table for policy objects of one kind.
 pub(super) fn objects(kind: PolicyObjectKind, objects: &[Object]) -> String {
     let row = |object: &Object| match object {
         Object::Policy(policy) => {
@@ -27,7 +27,7 @@ pub(super) fn objects(kind: PolicyObjectKind, objects: &[Object]) -> String {
     lines(&[["NAME"].as_slice(), columns(kind), &["FROM"]].concat(), rows.into_iter())
 }
 
-/// The names of what [`cells`] gives.
+/// Returns the column names for the cells that [`cells`] returns.
 fn columns(kind: PolicyObjectKind) -> &'static [&'static str] {
     match kind {
         PolicyObjectKind::CalicoNetworkPolicy | PolicyObjectKind::GlobalNetworkPolicy => {

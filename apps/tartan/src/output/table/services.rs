@@ -16,7 +16,7 @@ impl Rows for ServiceRow {
             Some(node_port) => format!("{port}:{node_port}/{protocol}"),
             None => format!("{port}/{protocol}"),
         };
-        // A pod has one endpoint for each port and family.
+        // Count distinct pods, because a pod has one endpoint for each port and address family.
         let count = |only_ready: bool| {
             let endpoints = self.endpoints.iter().filter(|endpoint| endpoint.ready || !only_ready);
             let pods = endpoints.map(|it| (it.node.as_deref(), it.pod.as_deref().ok_or(it.address)));

@@ -1,4 +1,4 @@
-//! The main job: every pod reaches every other through the overlay.
+//! Tests that every pod reaches every other pod through the overlay.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -15,7 +15,7 @@ use tartan_scenarios::{Capture, Lab, holds_within, inside, wait_until};
 
 const SOON: Duration = Duration::from_secs(5);
 
-/// Every node's agent is healthy and has nothing left to do.
+/// Asserts that every agent is healthy, sees all its peers, and has no pending changes.
 fn assert_at_rest(lab: &Lab, nodes: usize) {
     for n in 1..=nodes {
         let node = format!("n{n}");
@@ -94,24 +94,24 @@ fn pods_of_either_family_cross_an_underlay_of_the_other() {
     }
 }
 
-/// What crosses the wire is VXLAN between the nodes, never a pod's own packet.
+/// The underlay carries only VXLAN between the nodes, never an unencapsulated pod packet.
 #[test]
 fn the_wire_carries_vxlan_only() {
     let lab = Lab::up("t-overlay", &["--nodes", "2", "--pods", "1"]);
     let capture = Capture::start(&lab.netns_name("n2"), &["ip"]);
     lab.assert_full(2, &[]);
-    // Once this answer is seen, so is all that was sent before.
+    // Once the capture has this ping's reply, it also has all earlier packets.
     let [from, to] = ["default/p1", "default/p2"].map(|pod| lab.addresses(pod)[0].to_string());
     lab.in_pod("p1", &["ping", "-n", "-q", "-c1", "-W5", &to]);
     let last = format!("{to} > {from}: ICMP echo reply");
     wait_until("the last packet is seen", SOON, || capture.text().contains(&last));
     let text = capture.text();
-    // tcpdump prints a packet inside another on a line of its own that bears no time.
+    // tcpdump prints an encapsulated packet on a separate line without a timestamp.
     let outer: Vec<&str> =
         text.lines().filter(|line| line.starts_with(|c: char| c.is_ascii_digit())).collect();
     let from_nodes = outer.iter().filter(|line| line.contains(" IP 172.30.")).count();
     assert!(from_nodes >= 4 && text.contains("10.244."), "no VXLAN seen:\n{text}");
-    assert!(!outer.iter().any(|line| line.contains(" IP 10.244.")), "a bare packet:\n{text}");
+    assert!(!outer.iter().any(|line| line.contains(" IP 10.244.")), "an unencapsulated packet:\n{text}");
 }
 
 #[test]
@@ -134,7 +134,8 @@ fn the_pods_mtu_follows_the_underlay() {
     assert_eq!(lab.ask("n1", &["status"])["networks"][0]["mtu"], 1350);
 }
 
-/// The kernel makes a VXLAN device whose port somebody else has, and refuses to set it up: it is taken back each time.
+/// If another process has the VXLAN port, the kernel creates the device but refuses to set it up. The agent removes the device
+/// after each attempt.
 #[test]
 fn a_port_that_somebody_else_has_is_told_and_waited_for() {
     let lab = Lab::up("t-overlay", &["--nodes", "2", "--pods", "1"]);
@@ -144,8 +145,9 @@ fn a_port_that_somebody_else_has_is_told_and_waited_for() {
     let theirs = inside(&node, || UdpSocket::bind("0.0.0.0:8472")).expect("the port");
     lab.lab(&["fault", "rm", "kill", "n1"]).ok();
     let told = || lab.verb("n1", &["status", "-o", "json"]);
-    wait_until("it is told", SOON, || told().stdout.contains("link tartan.1"));
-    // Each link that is made in a namespace has the next index; of these two it is the second's.
+    wait_until("the status reports the link", SOON, || told().stdout.contains("link tartan.1"));
+    // Link indexes in a namespace are sequential, so they reveal how many links the agent created. This closure creates a veth
+    // pair and returns the higher of its two indexes.
     let next_index = || {
         lab.on_node("n1", &["ip", "link", "add", "index0", "type", "veth", "peer", "name", "index1"]);
         let link = lab.on_node("n1", &["ip", "-o", "link", "show", "index0"]);
@@ -158,7 +160,7 @@ fn a_port_that_somebody_else_has_is_told_and_waited_for() {
     assert!((1..=6).contains(&tries), "tried {tries} times in 3 s: {:?}", told());
     assert_eq!(told().code, 1);
     drop(theirs);
-    wait_until("it is made", SOON, || told().code == 0);
+    wait_until("the link is created", SOON, || told().code == 0);
     lab.assert_full(2, &[]);
     assert_at_rest(&lab, 2);
 }

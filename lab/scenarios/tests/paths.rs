@@ -1,4 +1,4 @@
-//! The way from node to node: routes through the peer on the same link, tunnels to the rest, nodes behind NAT.
+//! Tests of paths between nodes: direct routes to peers on the same link, tunnels to other peers, and nodes behind NAT.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -18,15 +18,15 @@ use serde_json::Value;
 use tartan_kernel::{Rtnl, netns};
 use tartan_scenarios::{Lab, Probe, figures, holds_within, inside, programs, run_command, wait_until};
 
-/// A loose ceiling for what must happen "at once".
+/// A generous timeout for changes that should happen immediately.
 const SOON: Duration = Duration::from_secs(5);
 /// How long a node's health may take to reach another node. An agent publishes a change up to 3.5 s after it happens.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long until agents retry a step that failed.
+/// Delay before an agent retries a failed step.
 const RETRY: Duration = Duration::from_secs(1);
-/// How many times the test tries to see a repair before that. On a busy machine, looking may take longer.
+/// Number of attempts to observe a repair within `RETRY`. On a busy machine, the observation itself may take longer.
 const LOOKS: usize = 10;
-/// A packet passes the square of so many rules, which takes about two milliseconds.
+/// Number of nftables rules in each of two nested chains. A packet traverses the square of this number, which takes about 2 ms.
 const RULES: usize = 500;
 const IPV4_POOL: &str = "pools: [{cidr: 10.244.0.0/16}]";
 const POOLS: &str = "pools: [{cidr: 10.244.0.0/16}, {cidr: \"fd00:10:244::/56\"}]";
@@ -44,7 +44,7 @@ fn path(lab: &Lab, node: &str, name: &str) -> String {
     peer(lab, node, name)["path"].as_str().unwrap_or("none").into()
 }
 
-/// A node's routes to the pods of others, both families.
+/// Returns a node's IPv4 and IPv6 routes to the pods of other nodes.
 fn routes(lab: &Lab, node: &str) -> Vec<String> {
     let lists =
         ["-4", "-6"].map(|family| lab.on_node(node, &["ip", family, "route", "show", "proto", "116"]));
@@ -52,7 +52,7 @@ fn routes(lab: &Lab, node: &str) -> Vec<String> {
     lines.map(str::to_owned).collect()
 }
 
-/// The address from which a node sends to another one; None without a route.
+/// Returns the source address that a node selects for the destination `to`, or `None` if it has no route.
 fn source(lab: &Lab, node: &str, to: IpAddr) -> Option<IpAddr> {
     let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     inside(&lab.netns(node), || {
@@ -94,7 +94,7 @@ fn wait_for_warnings(lab: &Lab, node: &str, expected: &[&str]) {
     assert_eq!(status["warnings"], expected, "{status}");
 }
 
-/// Whether a packet of so many bytes, which must not be cut, comes from one pod to another and back.
+/// Returns true if `p1` can ping the pod `to` with a packet of `bytes` bytes without fragmentation.
 fn carries(lab: &Lab, to: &str, bytes: u32) -> bool {
     let address = lab.addresses(to)[0];
     let payload = bytes - if address.is_ipv4() { 28 } else { 48 };
@@ -139,7 +139,7 @@ fn host_gateway_ipv6_routed() {
     host_gateway("ipv6", "ipv6", "routed");
 }
 
-/// IPv4 goes by next hops of IPv6.
+/// The IPv4 routes use IPv6 next hops.
 #[test]
 fn host_gateway_dual_over_ipv6_bridged() {
     host_gateway("dual", "ipv6", "bridge");
@@ -150,7 +150,7 @@ fn host_gateway_dual_over_ipv6_routed() {
     host_gateway("dual", "ipv6", "routed");
 }
 
-/// Three nodes on two links: n1 and n3, n2 alone.
+/// Three nodes on two links: n1 and n3 share one link, and n2 is alone on the other.
 #[test]
 fn where_no_allowed_path_works_it_is_said() {
     let lab = Lab::up(
@@ -184,10 +184,10 @@ fn where_no_allowed_path_works_it_is_said() {
     let told = lab.verb("n1", &["check", "connectivity", "-o", "json"]);
     assert!(told.code == 0 && told.stderr.is_empty(), "{told:?}");
 
-    // Over IPv4 alone pods' IPv6 has the tunnel and nothing else.
+    // On an IPv4-only underlay, the pods' IPv6 traffic can only use the tunnel.
     let dual = |paths: &str| format!("{{{POOLS}, paths: [{paths}]}}");
     lab.apply("default", &dual("direct, vxlan")).ok();
-    wait_until("both families have ways", SOON, || {
+    wait_until("both families have a path", SOON, || {
         let told = lab.verb("n1", &["check", "connectivity", "n3", "-o", "json"]);
         told.code == 0 && told.json().as_array().map(Vec::len) == Some(2)
     });
@@ -199,7 +199,7 @@ fn where_no_allowed_path_works_it_is_said() {
     assert!(told.code == 1 && told.stderr.contains("no path to node n2"), "{told:?}");
 }
 
-/// Four nodes on two links: n1 and n3, n2 and n4.
+/// Four nodes on two links: n1 and n3 share one link, and n2 and n4 share the other.
 #[test]
 fn direct_on_the_link_and_a_tunnel_to_the_rest() {
     for (family, underlay) in [("ipv4", "ipv4"), ("dual", "ipv6")] {
@@ -228,7 +228,7 @@ fn direct_on_the_link_and_a_tunnel_to_the_rest() {
         }
         let mtu = if underlay == "ipv4" { 1450 } else { 1430 };
         assert_eq!(lab.ask("n1", &["status"])["networks"][0]["mtu"], mtu);
-        // What pods send in fragments arrives, also where the whole fits what the uplink takes.
+        // Fragmented pod packets arrive, even if the whole packet would fit the uplink's MTU.
         for address in lab.addresses("default/p3") {
             let head = if address.is_ipv4() { 28 } else { 48 };
             for bytes in [mtu + 1, 1499, 1500, 1501, 4000] {
@@ -242,7 +242,7 @@ fn direct_on_the_link_and_a_tunnel_to_the_rest() {
     }
 }
 
-/// A node is plugged into the other link, with an address there.
+/// Moves n3 to the other link with a new address, and checks that all nodes update their paths.
 fn a_node_moves(lab: &Lab) {
     let wire = netns::open(&lab.netns("wire")).unwrap();
     let mut wire = Rtnl::open_in(wire.as_fd()).unwrap();
@@ -252,7 +252,7 @@ fn a_node_moves(lab: &Lab) {
     let moved = "ip address del 172.30.0.3/16 dev eth0 && ip address add 172.29.0.3/16 dev eth0 && ip route add default via 172.29.255.254";
     let start = Instant::now();
     lab.on_node("n3", &["sh", "-c", moved]);
-    wait_until("the paths are chosen anew", SOON, || {
+    wait_until("the paths are updated", SOON, || {
         routes(lab, "n1").iter().all(|route| route.contains("dev tartan.1"))
             && ["n2", "n3", "n4"]
                 .iter()
@@ -265,7 +265,8 @@ fn a_node_moves(lab: &Lab) {
     assert_at_rest(lab, 4);
 }
 
-/// Nothing is lost while the best path changes: each side takes what the other sends on either.
+/// Switches repeatedly between the direct path and VXLAN, and asserts that no packet is lost. Each node must accept traffic on
+/// both paths.
 fn paths_change(underlay: &str, pools: &str, prepare: fn(&Lab)) -> Lab {
     let family = if underlay == "ipv6" { "dual" } else { "ipv4" };
     let lab =
@@ -289,7 +290,7 @@ fn paths_change(underlay: &str, pools: &str, prepare: fn(&Lab)) -> Lab {
     lab
 }
 
-/// Where a node's kernel may have dropped packets.
+/// Returns the kernel counters that show where a node may have dropped packets.
 fn counters(lab: &Lab, node: &str) -> String {
     let files = "/proc/net/netstat /proc/net/snmp /proc/net/stat/arp_cache /proc/net/stat/rt_cache";
     let asked = lab.on_node(node, &["sh", "-c", &format!("cat {files}; ip -s -s link; ip neighbor")]);
@@ -299,7 +300,7 @@ fn counters(lab: &Lab, node: &str) -> String {
 #[test]
 fn paths_change_under_traffic() {
     let lab = paths_change("ipv6", POOLS, |_| ());
-    // And with no tunnel at all.
+    // Also switch to a configuration without any tunnel.
     lab.apply("default", &format!("{{{POOLS}, paths: [direct, vxlan]}}")).ok();
     lab.apply("default", &format!("{{{POOLS}, paths: [direct]}}")).ok();
     lab.assert_full(2, &["--family", "ipv4"]);
@@ -308,16 +309,17 @@ fn paths_change_under_traffic() {
     assert_at_rest(&lab, 2);
 }
 
-/// As RHEL sets it. What is loosened is told apart from what was loose already.
+/// Uses strict `rp_filter`, as RHEL does. The agent loosens it on the uplink, and records the previous value.
 #[test]
 fn paths_change_where_reverse_paths_are_filtered() {
     let lab = paths_change("ipv4", IPV4_POOL, |lab| {
         for node in ["n1", "n2"] {
             lab.on_node(node, &["sh", "-c", "echo 1 > /proc/sys/net/ipv4/conf/all/rp_filter"]);
-            // It is looked at with the uplink.
+            // Add a route to make the agent reread the uplink, and with it `rp_filter`.
             lab.on_node(node, &["ip", "route", "add", "default", "via", "172.30.255.253", "metric", "9"]);
         }
-        // The first time the filter still drops what comes in before this node has heard, too.
+        // Switch once before the probes start. On the first switch, the filter still drops packets that arrive before this node
+        // has learned of the change.
         for paths in ["[direct, vxlan]", "[vxlan]"] {
             lab.apply("default", &format!("{{{IPV4_POOL}, paths: {paths}}}")).ok();
         }
@@ -328,8 +330,8 @@ fn paths_change_where_reverse_paths_are_filtered() {
     assert!(kept.contains("net/ipv4/conf/eth0/rp_filter"), "{kept}");
 }
 
-/// What found its route before the change still needs the tunnel. Rules of others keep packets between the two for some
-/// milliseconds.
+/// A packet that was routed before a path change still needs the tunnel afterwards. The test adds slow nftables rules, which
+/// delay packets between routing and transmission by a few milliseconds.
 #[test]
 fn packets_on_their_way_outlive_their_path() {
     let args = ["--nodes", "2", "--pods", "1", "--family", "dual", "--underlay", "ipv6"];
@@ -360,7 +362,8 @@ fn packets_on_their_way_outlive_their_path() {
     }
 }
 
-/// Without a tunnel they have no link of ours, and no bridge is made for them: it would cost every packet something.
+/// Without a tunnel, the node's own pod-network addresses go on `lo`. The agent creates no bridge for them, because a bridge
+/// would slow down every packet.
 #[test]
 fn own_addresses_on_the_loopback_interface() {
     let args = ["--nodes", "2", "--pods", "1", "--family", "dual", "--underlay", "ipv6"];
@@ -385,12 +388,12 @@ fn own_addresses_on_the_loopback_interface() {
         let start = Instant::now();
         lab.on_node("n1", &["sh", "-c", damage]);
         wait_until(damage, SOON, || are_on("lo"));
-        eprintln!("mended after {:?}: {damage}", start.elapsed());
+        eprintln!("repaired after {:?}: {damage}", start.elapsed());
         lab.assert_full(2, &["--family", "ipv4"]);
         lab.assert_full(2, &["--family", "ipv6"]);
     }
-    // Another program's address stays, also with another prefix length, and the agent reports it. When it goes, the agent
-    // makes its own at once, without a retry.
+    // If another program has added the same address, even with a different prefix length, the agent keeps and reports it. When
+    // that address is removed, the agent adds its own immediately, without waiting for a retry.
     let theirs = ipv6.replace("/128", "/64");
     let to = lab.addresses("default/p2");
     let needs_no_retry = |own: &str, other: &str| {
@@ -399,13 +402,13 @@ fn own_addresses_on_the_loopback_interface() {
         lab.on_node("n1", &["sh", "-c", &taken]);
         let start = Instant::now();
         lab.lab(&["fault", "rm", "stop", "n1"]).ok();
-        wait_until("the agent reports it", SOON, || {
+        wait_until("the agent reports the conflict", SOON, || {
             lab.verb("n1", &["status", "-o", "json"]).stdout.contains(&format!("address {own} dev lo"))
         });
         lab.on_node("n1", &["ip", "address", "del", other, "dev", "lo"]);
         let own: IpAddr = own.split('/').next().unwrap().parse().unwrap();
         let peer = to.iter().find(|to| to.is_ipv4() == own.is_ipv4()).unwrap();
-        wait_until("packets leave from it", SOON, || source(&lab, "n1", *peer) == Some(own));
+        wait_until("the node's address is the source", SOON, || source(&lab, "n1", *peer) == Some(own));
         let took = start.elapsed();
         wait_until("everything is back", SOON, || are_on("lo"));
         assert_at_rest(&lab, 2);
@@ -415,12 +418,13 @@ fn own_addresses_on_the_loopback_interface() {
         assert!((0..LOOKS).any(|_| needs_no_retry(own, other)), "{own}");
     }
 
-    // They go to a bridge when pods need one, come back, and come from the one that a release before made for them.
+    // The addresses move to the bridge when pods need one, and back to `lo`. They also move to `lo` from a bridge that an older
+    // release created for them.
     let from = lab.netns("default_p1");
     let probes: Vec<Probe> = to.iter().map(|to| Probe::start(&from, *to, Duration::from_millis(1))).collect();
     for (attachment, link) in [("bridge", "tartan0"), ("routed", "lo")] {
         lab.apply("default", &format!("{{{POOLS}, paths: [direct], attachment: {attachment}}}")).ok();
-        wait_until("they are moved", SOON, || are_on(link));
+        wait_until("the addresses have moved", SOON, || are_on(link));
     }
     lab.lab(&["fault", "add", "kill", "n1"]).ok();
     let as_before = format!(
@@ -429,7 +433,7 @@ fn own_addresses_on_the_loopback_interface() {
     );
     lab.on_node("n1", &["sh", "-c", &as_before]);
     lab.lab(&["fault", "rm", "kill", "n1"]).ok();
-    wait_until("they are moved", SOON, || are_on("lo"));
+    wait_until("the addresses have moved", SOON, || are_on("lo"));
     wait_until("the bridge is gone", SOON, || {
         lab.on_node("n1", &["ip", "-o", "link", "show", "type", "bridge"]).is_empty()
     });
@@ -440,7 +444,8 @@ fn own_addresses_on_the_loopback_interface() {
     assert_at_rest(&lab, 2);
 }
 
-/// A kernel that keeps no marks of addresses tells agents so by its release (personality(2), UNAME26): a bridge holds them then.
+/// Old kernels cannot mark addresses as Tartan's, so the agent puts its addresses on a bridge there. The agent decides by the
+/// kernel version, which this test fakes (personality(2), UNAME26).
 #[test]
 fn own_addresses_on_an_older_kernel() {
     let args = ["--nodes", "2", "--pods", "2", "--family", "dual", "--underlay", "ipv6"];
@@ -459,7 +464,7 @@ fn own_addresses_on_an_older_kernel() {
             let mut start = Command::new(if older { "setarch" } else { "env" });
             start.args(older.then_some("--uname-2.6")).arg(programs().join("tartan"));
             run_command(start.args(["lab", "--name", lab.name(), "fault", "rm", "kill", node])).ok();
-            wait_until("they are moved", SOON, || holders(node) == [link, link]);
+            wait_until("the addresses have moved", SOON, || holders(node) == [link, link]);
         }
         lab.assert_full(4, &["--family", "ipv4"]);
         lab.assert_full(4, &["--family", "ipv6"]);
@@ -468,7 +473,7 @@ fn own_addresses_on_an_older_kernel() {
     }
 }
 
-/// What flannel's host-gw puts back after 8.2 s at most.
+/// For comparison, flannel's host-gw backend takes up to 8.2 s to restore deleted routes.
 #[test]
 fn direct_routes_come_back() {
     let args = ["--nodes", "2", "--pods", "1", "--family", "dual", "--underlay", "ipv6"];
@@ -482,10 +487,10 @@ fn direct_routes_come_back() {
     wait_until("deleted routes come back", SOON, || back(&lab));
     eprintln!("deleted routes are back after {:?}", start.elapsed());
     lab.assert_full(2, &["--family", "ipv6"]);
-    // The uplink goes down; with it go its IPv6 addresses.
+    // Setting the uplink down also removes its IPv6 addresses.
     lab.on_node("n1", &["ip", "link", "set", "eth0", "down"]);
     wait_until("the routes go", SOON, || routes(&lab, "n1").is_empty());
-    wait_until("the uplink is told to be down", SOON, || {
+    wait_until("the uplink is reported as down", SOON, || {
         let status = lab.verb("n1", &["status", "-o", "json"]);
         status.code == 1 && status.stdout.contains("interface eth0 is down")
     });
@@ -497,7 +502,7 @@ fn direct_routes_come_back() {
     lab.assert_full(2, &["--family", "ipv4"]);
     lab.assert_full(2, &["--family", "ipv6"]);
     assert_at_rest(&lab, 2);
-    // Somebody else's route is left alone, and told of.
+    // The agent reports another program's conflicting route, and does not change it.
     let dst = before[0].split(' ').next().expect("a destination");
     lab.lab(&["fault", "add", "stop", "n1"]).ok();
     lab.on_node(
@@ -513,7 +518,7 @@ fn direct_routes_come_back() {
     let cleared = lab.lab(&["node", "exec", "n1", "--", "true"]);
     assert_eq!(cleared.code, 0);
     lab.lab(&["fault", "rm", "stop", "n1"]).ok();
-    wait_until("it is told", SOON, || {
+    wait_until("the conflict is reported", SOON, || {
         lab.verb("n1", &["status", "-o", "json"]).stdout.contains(&format!("route {dst} via"))
     });
     let foreign = lab.on_node("n1", &["ip", "route", "show", dst]);
@@ -523,7 +528,7 @@ fn direct_routes_come_back() {
 #[test]
 fn the_uplink_is_chosen_by_every_way_to_name_it() {
     let lab = Lab::up("t-paths", &["--nodes", "2", "--pods", "1"]);
-    // A second interface, which the default route does not leave by.
+    // Add a second interface, which the default route does not use.
     for command in [
         "ip link add eth9 type veth peer name far9",
         "ip link set far9 up",
@@ -553,8 +558,8 @@ fn the_uplink_is_chosen_by_every_way_to_name_it() {
         lab.configure("n1", &format!("interface = {way:?}"));
         wait_until(way, SOON, || uplink(&lab) == expected);
     }
-    assert!(lab.full_within(SOON).is_some(), "the peer follows to the last one");
-    // What is not found is named.
+    assert!(lab.full_within(SOON).is_some(), "pods must be reachable with the last setting");
+    // If no interface matches, the status reports the setting.
     for (way, named) in [
         ("nope", "there is no interface nope"),
         ("en[op]*", "matches en[op]*"),
@@ -564,24 +569,25 @@ fn the_uplink_is_chosen_by_every_way_to_name_it() {
         lab.configure("n1", &format!("interface = {way:?}"));
         wait_until(way, SOON, || lab.verb("n1", &["status", "-o", "json"]).stdout.contains(named));
     }
-    // The way to an address changes while the agent runs: id and blocks stay, and the peer follows.
+    // Change the route to the `can-reach` address while the agent runs. The node keeps its ID and blocks, and the peer switches
+    // to the new address.
     lab.configure("n1", "interface = \"can-reach=203.0.113.9\"");
-    wait_until("the way out", SOON, || uplink(&lab) == "eth0");
+    wait_until("the uplink is eth0", SOON, || uplink(&lab) == "eth0");
     let before = (lab.ask("n1", &["status"])["id"].clone(), peer(&lab, "n2", "n1")["blocks"].clone());
     lab.on_node("n1", &["ip", "route", "add", "203.0.113.0/24", "dev", "eth9"]);
     wait_until("the uplink follows the route", SOON, || uplink(&lab) == "eth9");
-    wait_until("the peer follows", SOON, || peer(&lab, "n2", "n1")["address"] == "198.51.100.1");
+    wait_until("the peer uses the new address", SOON, || peer(&lab, "n2", "n1")["address"] == "198.51.100.1");
     lab.on_node("n1", &["ip", "route", "del", "203.0.113.0/24", "dev", "eth9"]);
-    wait_until("and back", SOON, || {
+    wait_until("the uplink is eth0 again", SOON, || {
         uplink(&lab) == "eth0" && peer(&lab, "n2", "n1")["address"] == "172.30.0.1"
     });
     let after = (lab.ask("n1", &["status"])["id"].clone(), peer(&lab, "n2", "n1")["blocks"].clone());
     assert_eq!(after, before);
     lab.assert_full(2, &[]);
-    // Of two addresses in one network the second, which by itself is never the one.
+    // Configure the second of two addresses in one subnet, which the agent never selects by default.
     lab.on_node("n1", &["ip", "address", "add", "172.30.0.99/16", "dev", "eth0"]);
     lab.configure("n1", "address = \"172.30.0.99\"");
-    wait_until("the peer sends to it", SOON, || peer(&lab, "n2", "n1")["address"] == "172.30.0.99");
+    wait_until("the peer uses the second address", SOON, || peer(&lab, "n2", "n1")["address"] == "172.30.0.99");
     lab.assert_full(2, &[]);
 }
 
@@ -590,7 +596,7 @@ fn a_node_behind_nat_is_reached_by_its_public_address() {
     let lab = Lab::up("t-paths", &["--nodes", "3", "--pods", "1"]);
     lab.put_behind_nat("n3", "172.30.9.9");
     lab.configure("n3", "public_address = \"172.30.9.9\"");
-    wait_until("the peers know", SOON, || {
+    wait_until("the peers know the public address", SOON, || {
         ["n1", "n2"].iter().all(|node| peer(&lab, node, "n3")["address"] == "172.30.9.9")
     });
     assert_eq!(lab.ask("n3", &["status"])["uplink"]["addresses"], serde_json::json!(["10.77.0.2/24"]));
@@ -599,9 +605,9 @@ fn a_node_behind_nat_is_reached_by_its_public_address() {
     assert_at_rest(&lab, 3);
     let fdb = lab.on_node("n1", &["bridge", "fdb", "show", "dev", "tartan.1"]);
     assert!(fdb.contains("dst 172.30.9.9") && !fdb.contains("10.77.0.2"), "{fdb}");
-    // Another node that says so, too.
+    // Give a second node the same public address.
     lab.configure("n2", "public_address = \"172.30.9.9\"");
-    wait_until("it is told", SOON, || {
+    wait_until("the conflict is reported", SOON, || {
         peer(&lab, "n1", "n3")["blocked"]
             .to_string()
             .contains("n3 and n2 both have the public address 172.30.9.9")

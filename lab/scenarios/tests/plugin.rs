@@ -1,4 +1,4 @@
-//! The plugin and the agent behind it, as a container runtime meets them.
+//! Tests of the CNI plugin and the agent, called in the same way as a container runtime calls them.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -34,7 +34,7 @@ fn fifty_at_once_get_an_address_each_and_leave_nothing() {
             containers.iter().for_each(|container| drop(scope.spawn(|| container.del())));
         });
         assert_nothing_left(&lab, &before);
-        // A DEL of what is gone is no error, also when its namespace is gone.
+        // A DEL of an already deleted container succeeds, even if its namespace no longer exists.
         containers.iter().take(3).for_each(Container::del);
         drop(containers);
     }
@@ -58,7 +58,7 @@ fn an_add_that_fails_takes_everything_back() {
     let lab = Lab::up("t-plugin", &["--nodes", "1", "--pods", "0", "--set", "attachment=routed"]);
     let before = state(&lab);
     let container = Container::make(&lab, "n1", 1);
-    // The name that the pod's interface is to have is taken.
+    // Occupy the name `eth0` in the pod, so that the ADD fails.
     let name = container.netns().file_name().expect("a name").to_str().expect("text").to_string();
     let made = Command::new("ip").args(["-n", &name, "link", "add", "eth0", "type", "bridge"]).status();
     assert!(made.expect("ip runs").success());
@@ -66,7 +66,7 @@ fn an_add_that_fails_takes_everything_back() {
     assert_eq!(run.code, 1, "{run:?}");
     assert_eq!(run.json()["code"], 101, "{run:?}");
     assert_nothing_left(&lab, &before);
-    // The same container can be added once the place is free, and has the same right to an address as any.
+    // Once the name is free, the same container can be added and gets an address as usual.
     let removed = Command::new("ip").args(["-n", &name, "link", "delete", "eth0"]).status();
     assert!(removed.expect("ip runs").success());
     container.add();
@@ -91,7 +91,7 @@ fn the_same_container_twice_at_once_is_added_once() {
     let agent = nix::unistd::Pid::from_raw(lab.agent("n1"));
     let signal = |signal| nix::sys::signal::kill(agent, signal).expect("the agent is there");
     let container = Container::make(&lab, "n1", 1);
-    // The agent sleeps until both have come, so that it takes them in one turn.
+    // Stop the agent until both requests are queued, so that it handles them in the same loop iteration.
     signal(nix::sys::signal::Signal::SIGSTOP);
     let mut codes = std::thread::scope(|scope| {
         let adds = [(); 2].map(|()| scope.spawn(|| container.call("ADD").0));
@@ -126,7 +126,7 @@ fn status_tells_whether_an_add_could_be_served() {
     assert_eq!(container.call("STATUS").0.code, 0);
 }
 
-/// Programs that a traced process and its children started, the traced one itself left out.
+/// Returns the `execve` lines of an strace log, except the line for the plugin itself.
 fn programs_in(trace: &str) -> Vec<&str> {
     trace.lines().filter(|line| line.contains("execve(") && !line.contains("tartan-cni\"")).collect()
 }
@@ -175,18 +175,18 @@ fn neither_agent_nor_plugin_starts_a_program() {
 fn an_address_is_used_again_only_when_there_is_no_fresh_one() {
     let args = ["--nodes", "1", "--pods", "0", "--set", "pools=[{cidr: 10.9.0.0/27, blockSize: 29}]"];
     let lab = Lab::up("t-plugin", &args);
-    // A block of 8 has 5 addresses for pods, and the pool 4 blocks: the sixth pod is in a second block.
+    // The pool has 4 blocks of 8 addresses, 5 of which are for pods. So the sixth pod needs a second block.
     let containers: Vec<Container> = (0..6).map(|n| Container::make(&lab, "n1", n)).collect();
     let given: Vec<String> = containers.iter().take(5).flat_map(|c| addresses(&c.add())).collect();
     assert_eq!(given, ["10.9.0.2/29", "10.9.0.3/29", "10.9.0.4/29", "10.9.0.5/29", "10.9.0.6/29"]);
-    // The node claims another block, and the pod waits for that.
+    // The ADD waits until the node has claimed another block.
     let sixth = addresses(&containers[5].add());
     assert_eq!(sixth, ["10.9.0.10/29"]);
     containers[3].del();
     containers[1].del();
     containers[3].add();
     let again = addresses(&containers[1].add());
-    // The block with a free address comes first, in it the longest released.
+    // The first block with a free address is used. Within the block, the address that has been free the longest is chosen.
     assert_eq!(again, ["10.9.0.3/29"]);
     containers.iter().for_each(Container::del);
 }

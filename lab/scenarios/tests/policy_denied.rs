@@ -1,4 +1,4 @@
-//! `tartan denied` tells what policies refuse: who, whom, what for and by which policy.
+//! Tests that `tartan denied` lists denied packets with their source, destination, port and the denying policy.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -18,12 +18,12 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use tartan_scenarios::{Lab, figures, holds_within, inside, policies, programs, wait_until};
 
-/// How long it may take until a refusal is told: the goal is 0.1 s, the machine may be busy.
+/// Timeout for a denial to be reported. The target is 0.1 s, but the machine may be busy.
 const TOLD: Duration = Duration::from_secs(10);
-/// How long it may take until it is shown to somebody who looks.
+/// Target time until `tartan denied -f` shows a new denial.
 const SHOWN: Duration = Duration::from_secs(4);
 
-/// `db` on n1 takes nothing, `caller` on n2 sends nothing but to port 53.
+/// Policies that deny all ingress to `db` on n1, and all egress from `caller` on n2 except to port 53.
 const POLICIES: &str = "\
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -75,13 +75,13 @@ impl Stage {
         assert_eq!(applied.code, 0, "{applied:?}");
     }
 
-    /// What policies refused on a node.
+    /// Returns the rows of `tartan denied` on a node whose reason is a policy.
     fn rows(&self, node: &str) -> Vec<Value> {
         let all = self.lab.ask(node, &["denied"]);
         all.as_array().expect("rows").iter().filter(|row| row["reason"] == "policy").cloned().collect()
     }
 
-    /// The row of a connection, as soon as it is told.
+    /// Waits until `tartan denied` lists a connection, and returns its row.
     fn row(&self, node: &str, from: &str, to: IpAddr, protocol: &str, port: Option<u16>) -> Value {
         let find = || {
             let is_it = |row: &Value| {
@@ -92,11 +92,11 @@ impl Stage {
             };
             self.rows(node).into_iter().find(is_it)
         };
-        wait_until(&format!("{from} -> {to} {protocol} {port:?} is told"), TOLD, || find().is_some());
+        wait_until(&format!("{from} -> {to} {protocol} {port:?} is reported"), TOLD, || find().is_some());
         find().expect("a row")
     }
 
-    /// Whether a connection is made within a moment.
+    /// Returns true if a TCP connection from `pod` succeeds within 300 ms.
     fn connects(&self, pod: &str, to: IpAddr, port: u16) -> bool {
         let to = SocketAddr::new(to, port);
         inside(&self.lab.netns(&format!("default_{pod}")), move || {
@@ -108,7 +108,7 @@ impl Stage {
         inside(&self.lab.netns(&format!("default_{pod}")), move || {
             let any = if to.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" };
             let socket = UdpSocket::bind(any).expect("a socket");
-            // What is refused is no error of the sender's.
+            // Ignore send errors, because these packets may be denied.
             ports.for_each(|port| drop(socket.send_to(b"x", (to, port))));
         });
     }
@@ -122,8 +122,8 @@ fn scene(attachment: &str) {
             ["p1", "p2"].iter().all(|pod| stage.connects(pod, *to, 80))
         });
     }
-    assert_eq!((stage.rows("n1"), stage.rows("n2")), (vec![], vec![]), "nothing is refused");
-    // The health that n2 published while it started may still be the latest.
+    assert_eq!((stage.rows("n1"), stage.rows("n2")), (vec![], vec![]), "nothing must be denied yet");
+    // Wait for stale warnings to clear: the health that n2 published during its startup may still be the latest.
     holds_within(TOLD, || lab.status("n1")["warnings"] == json!([]));
     let status = lab.ask("n1", &["status"]);
     assert_eq!((&status["healthy"], &status["warnings"]), (&json!(true), &json!([])), "{status}");
@@ -149,7 +149,8 @@ fn scene(attachment: &str) {
         );
     };
     for to in db {
-        // From the same node, and from another, which refuses what its own pods send.
+        // Connect from the server's node and from another node. The other node denies its own pod's packets before it sends
+        // them.
         for (pod, node, judged) in [("p1", "n1", "default/db"), ("p2", "n2", "default/p2")] {
             assert!(!stage.connects(pod, *to, 80));
             closed(&stage.row(node, &format!("default/{pod}"), *to, "tcp", Some(80)), node, judged);
@@ -177,7 +178,7 @@ fn scene(attachment: &str) {
     rests(lab);
 }
 
-/// A refusal that is new is shown while somebody looks.
+/// Checks that `tartan denied -f` shows a new denial.
 fn follows(stage: &Stage) {
     let mut command = Command::new(programs().join("tartan"));
     command.args(["--lab", stage.lab.name(), "--node", "n1", "denied", "-f"]).stdout(Stdio::piped());
@@ -191,14 +192,14 @@ fn follows(stage: &Stage) {
             }
         }
     });
-    // It shows nothing of before.
+    // Earlier denials must not be shown.
     let early = shown.recv_timeout(Duration::from_millis(1500));
     let start = Instant::now();
     stage.send("p1", stage.db[0], [4242].into_iter());
     let line = shown.recv_timeout(TOLD + SHOWN);
     let took = start.elapsed();
-    follower.kill().expect("to end it");
-    follower.wait().expect("its end");
+    follower.kill().expect("to kill the follower");
+    follower.wait().expect("the follower's exit");
     reader.join().expect("the reader");
     assert!(early.is_err(), "{early:?}");
     let line = line.expect("a line");
@@ -206,7 +207,7 @@ fn follows(stage: &Stage) {
     figures::promised("a refusal is shown to somebody who looks", took, SHOWN);
 }
 
-/// One who tries every port does not push out what others were refused.
+/// Checks that a port scan from one pod does not evict the rows of other pods.
 fn floods(stage: &Stage) {
     assert!(!stage.connects("quiet", stage.db[0], 80));
     let before = stage.row("n1", "default/quiet", stage.db[0], "tcp", Some(80));
@@ -217,7 +218,7 @@ fn floods(stage: &Stage) {
         thread::sleep(Duration::from_millis(250));
     }
     let rows = stage.rows("n1");
-    // So many of one source address are kept; the pod's other address has some rows, too.
+    // At most 512 rows are kept per source address. Count only one family, because the pod's other address also has rows.
     let is_flood =
         |row: &&Value| row["from"]["pod"] == "default/p1" && row["to"]["address"] == stage.db[0].to_string();
     let kept = rows.iter().filter(is_flood).count();
@@ -225,7 +226,7 @@ fn floods(stage: &Stage) {
     assert_eq!(stage.row("n1", "default/quiet", stage.db[0], "tcp", Some(80))["first"], before["first"]);
 }
 
-/// The agent sleeps when nothing is refused.
+/// Checks that the agent uses almost no CPU time while nothing is denied.
 fn rests(lab: &Lab) {
     thread::sleep(Duration::from_secs(1));
     let ticks = || {
@@ -237,13 +238,14 @@ fn rests(lab: &Lab) {
             .split(' ')
             .filter_map(|word| word.parse().ok())
             .collect();
-        // utime and stime (proc_pid_stat(5)); the state is no number.
+        // utime and stime (proc_pid_stat(5)). The indexes account for the state field, which is skipped because it is not a
+        // number.
         fields[10] + fields[11]
     };
     let before = ticks();
     thread::sleep(Duration::from_secs(5));
     let used = ticks() - before;
-    assert!(used <= 3, "{used} hundredths of a second in five");
+    assert!(used <= 3, "the agent used {used} CPU ticks of 10 ms in 5 s");
 }
 
 #[test]
@@ -259,7 +261,8 @@ fn bridged_pods_see_whom_policies_refuse() {
 #[test]
 fn policies_that_stand_for_too_much_are_told() {
     let lab = Lab::up("t-policy-denied", &["--nodes", "1", "--pods", "1", "--set", "policy=true"]);
-    // Each rule's ports are within those of the one before, so of each port all the rules around it count.
+    // Each rule's port range is nested in the previous one, so the rules that apply to each port add up and exceed the
+    // compiler's limit.
     let rules = (0..100u16).map(|number| {
         let nets: Vec<Value> =
             (0..64).map(|at| json!({"ipBlock": {"cidr": format!("10.{number}.{at}.0/24")}})).collect();
@@ -274,15 +277,15 @@ fn policies_that_stand_for_too_much_are_told() {
     fs::write(&file, policy.to_string()).expect("a file");
     lab.verb("n1", &["apply", "-f", file.to_str().expect("text")]).ok();
     let status = || lab.verb("n1", &["status", "-o", "json"]);
-    wait_until("it is told", TOLD, || {
+    wait_until("the status reports the denied pod", TOLD, || {
         let told = status();
         told.code == 1 && told.stdout.contains("pod default/p1 has all ingress or all egress denied")
     });
     lab.verb("n1", &["delete", "networkpolicy", "large"]).ok();
-    wait_until("it is over", TOLD, || status().code == 0);
+    wait_until("the node is healthy again", TOLD, || status().code == 0);
 }
 
-/// The log is for people: 10 lines a second, however many connections there are.
+/// The log is meant for human readers, so it is limited to 10 lines per second, regardless of the number of connections.
 #[test]
 fn a_rule_that_logs_writes_a_few_lines_to_the_agents_log() {
     let lab = Lab::up("t-policy-denied", &["--nodes", "1", "--pods", "2", "--set", "policy=true"]);
@@ -298,11 +301,11 @@ fn a_rule_that_logs_writes_a_few_lines_to_the_agents_log() {
     });
     wait_until("a line is written", TOLD, || lines() > 0);
     thread::sleep(Duration::from_secs(1));
-    // All of them may fall into more than one second.
+    // The limit is 10 lines per second, but the packets may be spread over several seconds.
     assert!(lines() <= 30, "{} lines", lines());
 }
 
-/// The client's node refuses for the server's, which never sees the packet.
+/// The client's node enforces the server's policy, so the server's node never sees the packet.
 #[test]
 fn a_rule_logs_what_the_next_one_denies_also_between_nodes() {
     let lab = Lab::up("t-policy-denied", &["--nodes", "2", "--pods", "1", "--set", "policy=true"]);

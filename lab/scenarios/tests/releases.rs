@@ -1,6 +1,6 @@
-//! Agents of release 0.1.0 and of this one share a cluster, during an upgrade and during a downgrade.
+//! Tests of clusters that mix agents of older releases and of this build, during upgrades and downgrades.
 //!
-//! `cargo xtask releases` builds the programs of that release into a cache; without it these tests are skipped.
+//! `cargo xtask releases` builds the older programs into a cache. Without the cache, these tests are skipped.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -23,14 +23,14 @@ use tartan_scenarios::{
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Runs the command line of a release against a node's agent.
+/// Runs the `tartan` CLI of the release in `folder` against the lab, and asserts that it succeeds.
 #[track_caller]
 fn tartan(folder: &Path, lab: &Lab, args: &[&str]) {
     let mut command = std::process::Command::new(folder.join("tartan"));
     run_command(command.env("TARTAN_BIN_DIR", folder).args(args).env("TARTAN_LAB", lab.name())).ok();
 }
 
-/// What a mixed cluster must be able to do: policies and new pods from nodes of either release reach all others.
+/// Checks that, in a cluster with mixed releases, a policy and a new pod from `node` reach all other nodes.
 #[track_caller]
 fn exercise(lab: &Lab, folder: &Path, node: &str, round: usize) {
     let policy = format!(
@@ -47,9 +47,9 @@ fn exercise(lab: &Lab, folder: &Path, node: &str, round: usize) {
     }
     let pod = format!("extra-{round}");
     tartan(folder, lab, &["lab", "--name", lab.name(), "pod", "add", &pod, "--node", node]);
-    wait_until("the new pod is reached by all", PATIENCE, || lab.lab(&["matrix"]).code == 0);
+    wait_until("all pods reach the new pod", PATIENCE, || lab.lab(&["matrix"]).code == 0);
     tartan(folder, lab, &["lab", "--name", lab.name(), "pod", "rm", &pod]);
-    // An upgrade replaces the plugin before the agent.
+    // Test the current plugin with this node's agent, because an upgrade replaces the plugin before the agent.
     let container = Container::make(lab, node, round);
     let args = "K8S_POD_NAMESPACE=other;K8S_POD_NAME=web;K8S_POD_UID=7";
     run_plugin(container.command("ADD").env("CNI_ARGS", args), &container.conf()).0.ok();
@@ -69,7 +69,7 @@ fn upgrade_and_downgrade(name: &str, store: &str) {
         lab.restart_agent_of(folder, node);
         exercise(&lab, folder, node, round);
     }
-    // Links of deleted pods are swept together, a moment later.
+    // Wait, because the links of deleted pods are removed in a batch shortly afterwards.
     for node in NODES {
         let plan = || lab.verb(node, &["plan"]).ok().stdout;
         wait_until(&format!("nothing is left to change on {node}"), PATIENCE, || {
@@ -89,7 +89,7 @@ fn releases_share_a_cluster_on_etcd() {
     upgrade_and_downgrade("t-mixed-e", "etcd");
 }
 
-/// Each agent replaces the other's policy table, because the layouts differ.
+/// The old and the new agent each replace the other's policy table, because their table layouts differ.
 #[test]
 fn policies_hold_while_the_table_of_24696540_is_replaced() {
     let Some(old) = programs_of_24696540() else { return };

@@ -1,4 +1,4 @@
-//! The agent may die at any moment.
+//! Tests that the agent can be killed or stopped at any time without affecting traffic or losing state.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -40,13 +40,13 @@ fn a_restart_keeps_what_is_wanted_removes_what_is_not_and_touches_nothing_else()
     let node = |command: &str| lab.on_node("n1", &command.split(' ').collect::<Vec<_>>());
     let before = node("ip -o link");
     lab.lab(&["fault", "add", "kill", "n1"]).ok();
-    // Ours, of a peer and a pod that left meanwhile.
+    // Add Tartan's entries for a peer and a pod that left while the agent was down.
     node("ip route add 10.244.99.0/24 via 10.244.99.0 dev tartan.1 onlink proto 116");
     node("ip neigh add 10.244.99.0 lladdr 02:00:00:00:00:99 dev tartan.1 proto 116");
     node("bridge fdb add 02:00:00:00:00:99 dev tartan.1 dst 172.30.0.99 self permanent");
     node("ip link add tt0123456789ab type veth peer name gone");
     lab.on_node("n1", &["ip", "link", "set", "tt0123456789ab", "alias", "tartan pod default/gone"]);
-    // Not ours.
+    // Add entries that belong to other programs.
     node("ip link add ttffffffffffff type veth peer name foreign");
     node("ip link set ttffffffffffff up");
     node("ip route add 192.0.2.99/32 dev eth0 proto static");
@@ -63,15 +63,15 @@ fn a_restart_keeps_what_is_wanted_removes_what_is_not_and_touches_nothing_else()
     assert!(!node("ip route").contains("10.244.99.0"));
     assert!(!node("ip neigh").contains("10.244.99.0"));
     assert!(!node("bridge fdb").contains("02:00:00:00:00:99"));
-    // Links are gathered and go together.
-    wait_until("the link of a pod that is gone goes", PATIENCE, || {
+    // Links are deleted in a batch, after a short delay.
+    wait_until("the deleted pod's link is removed", PATIENCE, || {
         !node("ip -o link").contains("tt0123456789ab")
     });
     assert!(foreign());
     let after = node("ip -o link");
     for link in before.lines() {
         let kept: String = link.split(": ").take(2).collect::<Vec<_>>().join(": ");
-        assert!(after.lines().any(|line| line.starts_with(&kept)), "made anew: {kept}\n{after}");
+        assert!(after.lines().any(|line| line.starts_with(&kept)), "the link was recreated: {kept}\n{after}");
     }
     lab.assert_full(2, &[]);
 }
@@ -81,10 +81,10 @@ fn a_stopped_agent_leaves_the_traffic_and_gives_back_its_name() {
     let lab = Lab::up("t-stop", &["--nodes", "2", "--pods", "1"]);
     lab.lab(&["fault", "add", "stop", "n1"]).ok();
     lab.assert_full(2, &[]);
-    // The kernel carries its traffic without it. Until its first probe is answered a peer counts by its lease, which is
-    // given back.
+    // The kernel forwards the traffic of n1 without its agent. Until a peer answers its first probe, its state comes from its
+    // lease, which a stopped agent releases.
     let all = serde_json::json!({"up": 1, "total": 1});
-    // Until then n2 may be alone, which its exit code says.
+    // Until n1 answers a probe, n2 may consider itself isolated and exit with an error, so ignore the exit code.
     let peers = || lab.status("n2")["peers"].clone();
     wait_until("n1 answers probes", PATIENCE, || peers() == all);
     lab.lab(&["fault", "clear"]).ok();
@@ -101,7 +101,7 @@ fn an_agent_that_comes_back_knows_its_pods() {
     lab.lab(&["pod", "rm", "p1"]).ok();
     lab.lab(&["pod", "add", "p3", "--node", "n1"]).ok();
     let after = lab.addresses("default/p3");
-    // Addresses go up in order; a released one is the last choice.
+    // Addresses are assigned in ascending order, and released addresses are reused last.
     assert_eq!(
         after,
         ["10.244.0.4", "fd00:10:244::4"].map(|a| a.parse::<std::net::IpAddr>().expect("an address"))
@@ -129,7 +129,7 @@ fn apply_and_wait_returns_when_every_live_agent_has_it() {
             assert!(device.contains(&format!("dstport {port}")), "{node}: {device}");
         }
     }
-    // An agent that is stopped is named, and so is one that is alive and does not get on.
+    // `apply --wait` reports an agent that has stopped, and also one that is running but frozen.
     lab.lab(&["fault", "add", "stop", "n3"]).ok();
     let run = apply(9020);
     assert!(run.code == 1 && run.stderr.contains("n3: its agent does not answer"), "{run:?}");
@@ -147,7 +147,7 @@ fn apply_and_wait_returns_when_every_live_agent_has_it() {
 #[test]
 fn entries_that_somebody_takes_out_of_the_store_come_back() {
     let lab = Lab::up("t-entries", &["--nodes", "2", "--pods", "1", "--family", "dual"]);
-    // A node's health changes by itself while it starts.
+    // Compare only the stable fields, because a node's health changes while it starts.
     let entries = || {
         let nodes = lab.ask("n2", &["nodes"]);
         let stored =

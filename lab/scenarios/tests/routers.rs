@@ -1,4 +1,4 @@
-//! Real routers beside the nodes: what they make of the nodes' routes, and of the configuration that Tartan prints for them.
+//! Tests with real BGP routers: they must accept the nodes' routes, and the configuration that Tartan prints for them.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -19,23 +19,24 @@ use tartan_docs::{blocks as examples, calls};
 use tartan_scenarios::{Echo, Lab, Probe, holds_within, inside, policies, run_command, wait_until};
 
 const SOON: Duration = Duration::from_secs(30);
-/// The top-of-rack routers: the first is on the link of the nodes' `eth0`, the second on that of their `eth1`.
+/// The top-of-rack routers. The first is connected to the nodes' `eth0`, and the second to their `eth1`.
 const TORS: [&str; 2] = ["tor1", "tor2"];
-/// What both top-of-rack routers announce, and the address that each of them has there.
+/// The prefixes that both top-of-rack routers announce, each with the address that both routers have in it.
 const BEHIND_BOTH: [(&str, &str); 2] =
     [("198.51.100.0/24", "198.51.100.1"), ("2001:db8:100::/48", "2001:db8:100::1")];
 
-/// Adds a router, and returns what is said of it.
+/// Adds a router, and returns the lab's JSON description of it.
 fn add_router(lab: &Lab, name: &str, software: &str, asn: &str) -> Value {
     lab.lab(&["router", "add", name, "--software", software, "--as", asn, "-o", "json"]).ok().json()
 }
 
-/// A list of texts in JSON.
+/// Converts a JSON array into strings.
 fn texts(list: &Value) -> Vec<&str> {
     list.as_array().unwrap().iter().map(|text| text.as_str().unwrap()).collect()
 }
 
-/// Asks a router's software, which reads a file of the router's folder.
+/// Runs a router's control program, and returns its output. `FILE` in `option` is replaced by the path of `file` in the
+/// router's directory.
 fn ask(lab: &Lab, router: &str, program: &str, option: &str, file: &str, words: &[&str]) -> String {
     let place = lab.file(router, file).display().to_string();
     let option = option.replace("FILE", &place);
@@ -50,7 +51,7 @@ fn vtysh(lab: &Lab, words: &[&str]) -> String {
     ask(lab, "r2", "/usr/bin/vtysh", "--vty_socket FILE", "", words)
 }
 
-/// Every block with the address of its node that packets for it go to.
+/// Returns every address block with its next hop, which is the address of the node that owns it.
 fn blocks(lab: &Lab) -> Vec<(String, String)> {
     let nodes = lab.ask("n1", &["nodes"]);
     let mut blocks = Vec::new();
@@ -87,14 +88,15 @@ fn routers_exchange_routes_with_the_nodes() {
     frr_takes_the_printed_configuration(&lab, &frr);
     reach_each_other();
     faults_are_between_nodes_and_routers_too(&lab, &bird);
-    // That has removed r1.
+    // The previous step has removed r1.
     let knows = |network: &Value| lab.ask("n1", &["routes"]).to_string().contains(&behind(network));
-    wait_until("routes by the removed router are gone", SOON, || !knows(&bird["networks"][0]));
-    assert!(knows(&frr["networks"][0]), "the other one stays");
+    wait_until("routes through the removed router are gone", SOON, || !knows(&bird["networks"][0]));
+    assert!(knows(&frr["networks"][0]), "the other router's routes must remain");
     a_node_that_leaves_is_avoided_first(&lab);
 }
 
-/// RFC 8326: the node's route to Services stays for a while, with a community.
+/// Checks graceful shutdown (RFC 8326): when a node leaves, its route to Services remains for a while with the
+/// GRACEFUL_SHUTDOWN community.
 fn a_node_that_leaves_is_avoided_first(lab: &Lab) {
     let routes = || vtysh(lab, &["-c", "show bgp ipv4 unicast 10.96.0.0/12"]);
     assert!(!routes().contains("graceful-shutdown"), "{}", routes());
@@ -103,19 +105,19 @@ fn a_node_that_leaves_is_avoided_first(lab: &Lab) {
         wait_until("FRR avoids the node", SOON, || routes().contains("graceful-shutdown"));
         leave.join().unwrap();
     });
-    wait_until("its route is gone", SOON, || !routes().contains("graceful-shutdown"));
-    assert!(routes().contains("best #"), "the other nodes still lead to Services: {}", routes());
+    wait_until("the node's route is withdrawn", SOON, || !routes().contains("graceful-shutdown"));
+    assert!(routes().contains("best #"), "the other nodes must still announce Services: {}", routes());
 }
 
-/// The network that a router's address is in, as routes have it.
+/// Returns the network prefix of a router's IPv4 address, in the form that routes use.
 fn behind(address: &Value) -> String {
     let (address, length) = address.as_str().unwrap().split_once('/').unwrap();
     format!("{}.0/{length}", address.rsplit_once('.').unwrap().0)
 }
 
-/// Packets pass both ways by what is learned.
+/// Asserts that packets pass in both directions between pods and a router, using the learned routes.
 fn assert_reached(lab: &Lab, name: &str, router: &Value) {
-    // The daemons write what they learn into their kernel when they get to it.
+    // Retry, because the routing daemons install learned routes in the kernel asynchronously.
     let reaches = |from: &[&str], to: &str| {
         let ping = [from, &["--", "ping", "-c1", "-W1", to]].concat();
         wait_until(&format!("{from:?} reaches {to}"), SOON, || lab.lab(&ping).code == 0);
@@ -128,7 +130,7 @@ fn assert_reached(lab: &Lab, name: &str, router: &Value) {
     }
 }
 
-/// GoBGP and ExaBGP write no routes into the kernel, so that what they have got is compared.
+/// GoBGP and ExaBGP install no routes in the kernel, so this checks the routes that they have received.
 fn routers_without_a_kernel_get_every_block(lab: &Lab) {
     let blocks = blocks(lab);
     let table = |family: &str| -> Value {
@@ -138,7 +140,7 @@ fn routers_without_a_kernel_get_every_block(lab: &Lab) {
     };
     wait_until("GoBGP has every block", SOON, || {
         let tables = [table("ipv4"), table("ipv6")];
-        // A path names its next hop.
+        // The JSON of a path contains its next hop.
         let has =
             |table: &Value, block: &str, by: &str| table[block].to_string().contains(&format!("\"{by}\""));
         blocks.iter().all(|(block, by)| tables.iter().any(|table| has(table, block, by)))
@@ -157,14 +159,14 @@ fn routers_without_a_kernel_get_every_block(lab: &Lab) {
         };
         blocks.iter().all(|(block, by)| messages.iter().any(|message| has(message, block, by)))
     });
-    // Each node has said who it is, on the session of each family.
+    // Each node has sent an OPEN message with its AS number on the session of each family.
     let opens = received().into_iter().filter(|message| message["type"] == "open");
     let numbers: Vec<Value> = opens.map(|message| message["neighbor"]["open"]["asn"].clone()).collect();
     assert!(numbers.len() >= 6 && numbers.iter().all(|number| *number == 64512), "{numbers:?}");
 }
 
-/// BGPPeers take r1 over from the ClusterNetwork, change, and give it back. With TTL security there is no session for a moment, as
-/// BIRD does not send with it.
+/// Checks that no packet is lost while BGPPeer objects override the ClusterNetwork's settings for r1, change, and are deleted.
+/// With TTL security the session is down briefly, because BIRD is not configured for it.
 fn new_settings_cost_no_packet(lab: &Lab, router: &Value) {
     let addresses = texts(&router["addresses"]);
     let peers = |settings: &str| -> String {
@@ -185,7 +187,7 @@ fn new_settings_cost_no_packet(lab: &Lab, router: &Value) {
     for settings in ["", ", maxRestartTime: 60s", ", ttlSecurity: 1", ""] {
         policies::apply(lab, &peers(settings));
     }
-    wait_until("n1 speaks with r1 again", SOON, || {
+    wait_until("n1 has sessions with r1 again", SOON, || {
         let rows = lab.ask("n1", &["bgp", "peers"]);
         let is_up = |row: &&Value| {
             row["state"] == "Established" && addresses.iter().any(|address| row["address"] == *address)
@@ -204,18 +206,18 @@ fn new_settings_cost_no_packet(lab: &Lab, router: &Value) {
     assert_eq!(lost, [0; 2]);
 }
 
-/// What `tartan bgp config` prints for a router.
+/// Returns the output of `tartan bgp config` for a router.
 fn printed(lab: &Lab, software: &str, router: &Value) -> String {
     let named = texts(&router["addresses"]).into_iter().flat_map(|address| ["--router", address]);
     let words: Vec<&str> = ["bgp", "config", "--for", software].into_iter().chain(named).collect();
     lab.verb("n1", &words).ok().stdout
 }
 
-/// The sessions are configured by the printed text alone.
+/// Checks that BIRD establishes its sessions using only the configuration that Tartan prints.
 fn bird_takes_the_printed_configuration(lab: &Lab, router: &Value) {
     let file = lab.file("r1", "bird.conf");
     let text = fs::read_to_string(&file).unwrap();
-    // The lab's own sessions go, and its BFD, as there can be only one.
+    // Remove the lab's own BGP sessions, and also its BFD protocol, because BIRD allows only one.
     let mut parts = text.split("protocol bgp ");
     let first = parts.next().unwrap().to_owned();
     let others: String = parts.map(|part| part.split_once("\n}\n").unwrap().1).collect();
@@ -223,8 +225,8 @@ fn bird_takes_the_printed_configuration(lab: &Lab, router: &Value) {
     let kept: Vec<&str> = kept.lines().filter(|line| !line.starts_with("protocol bfd")).collect();
     fs::write(&file, kept.join("\n") + "\n" + &printed(lab, "bird", router)).unwrap();
     birdc(lab, &["configure"]);
-    // Three nodes, each by both families.
-    wait_until("BIRD speaks with all nodes", SOON, || {
+    // Expect six sessions: three nodes, with two families each.
+    wait_until("BIRD has sessions with all nodes", SOON, || {
         let protocols = birdc(lab, &["show", "protocols"]);
         let is_up = |line: &&str| line.starts_with("tartan_") && line.contains("Established");
         protocols.lines().filter(is_up).count() == 6
@@ -241,7 +243,7 @@ fn frr_takes_the_printed_configuration(lab: &Lab, router: &Value) {
     let file = lab.file("r2", "printed.conf");
     fs::write(&file, format!("no router bgp {}\n{kept}\n{printed}", router["as"])).unwrap();
     vtysh(lab, &["-f", file.to_str().unwrap()]);
-    wait_until("FRR speaks with all nodes", SOON, || {
+    wait_until("FRR has sessions with all nodes", SOON, || {
         let summary = vtysh(lab, &["-c", "show bgp ipv4 unicast summary json"]);
         let summary: Value = serde_json::from_str(&summary).unwrap_or_default();
         let is_up = |peer: &&Value| peer["state"] == "Established" && peer["pfxRcd"] != 0;
@@ -249,7 +251,7 @@ fn frr_takes_the_printed_configuration(lab: &Lab, router: &Value) {
     });
 }
 
-/// Removes r1 at the end.
+/// Checks that faults can be added between a node and a router. Removes r1 at the end.
 fn faults_are_between_nodes_and_routers_too(lab: &Lab, router: &Value) {
     let address = texts(&router["addresses"])[0];
     let answers = || lab.lab(&["node", "exec", "n1", "--", "ping", "-c1", "-W1", address]).code == 0;
@@ -266,7 +268,7 @@ fn faults_are_between_nodes_and_routers_too(lab: &Lab, router: &Value) {
     assert_eq!(lab.lab(&["status", "-o", "json"]).ok().json()["faults"], serde_json::json!([]));
 }
 
-/// How many connections a router has refused.
+/// Returns the number of TCP connections that a router has refused with a reset.
 fn refused(lab: &Lab, router: &str) -> u64 {
     let text = lab.on_node(router, &["cat", "/proc/net/snmp"]);
     let mut lines = text.lines().filter(|line| line.starts_with("Tcp:")).map(str::split_whitespace);
@@ -275,7 +277,7 @@ fn refused(lab: &Lab, router: &str) -> u64 {
     value.parse().unwrap()
 }
 
-/// Runs the commands that docs/guides/bgp.md has about two top-of-rack routers.
+/// Runs the example with two top-of-rack routers from docs/guides/bgp.md.
 #[test]
 fn two_top_of_rack_routers_share_the_traffic() {
     let example = examples().into_iter().find(|example| example.text.contains("--uplinks 2")).unwrap();
@@ -285,14 +287,14 @@ fn two_top_of_rack_routers_share_the_traffic() {
     let (up, others) = calls.split_first().unwrap();
     let lab = Lab::up("t-routers-tor", &up[1..]);
     for words in others {
-        // Routers write what they learn into their kernel when they get to it.
+        // Retry, because routers install learned routes in the kernel asynchronously.
         match words[0] {
             "router" => drop(lab.lab(words).ok()),
             _ => wait_until(&format!("{words:?} works"), SOON, || lab.lab(words).code == 0),
         }
     }
     wait_for_both_links(&lab);
-    // By ports, too.
+    // Include ports in the ECMP hash.
     let policies = ["ipv4", "ipv6"].map(|family| format!("/proc/sys/net/{family}/fib_multipath_hash_policy"));
     lab.on_node("n1", &["sh", "-c", &format!("echo 1 | tee {}", policies.join(" "))]);
     packets_take_the_other_link_within_a_second(&lab);
@@ -309,26 +311,26 @@ fn two_top_of_rack_routers_share_the_traffic() {
     assert!(before[0] < after[0] && before[1] < after[1], "{before:?} {after:?}");
 
     lab.lab(&["router", "rm", "tor1"]).ok();
-    wait_until("no route is by eth0", SOON, || !routes(&lab).concat().contains("dev eth0"));
+    wait_until("no route uses eth0", SOON, || !routes(&lab).concat().contains("dev eth0"));
     let ping = || lab.lab(&["exec", "p1", "--", "ping", "-c1", "-W1", "198.51.100.1"]);
     wait_until("tor2 answers", SOON, || ping().code == 0);
     assert_reaches_pod(&lab, "tor2");
 
-    // Then no router is left on eth1. The sessions by eth0 go on.
+    // Remove the last router on eth1. The sessions on eth0 must not be reset.
     let before = connections(&lab);
     lab.lab(&["router", "rm", "tor2"]).ok();
     let others = lab.ask("n1", &["nodes"]).as_array().unwrap().len() - 1;
-    wait_until("n1 speaks with the other nodes only", SOON, || connections(&lab).len() == others);
+    wait_until("n1 has sessions only with the other nodes", SOON, || connections(&lab).len() == others);
     assert!(connections(&lab).is_subset(&before), "{before:?}");
 }
 
-/// Both ends of each connection for BGP that n1 has.
+/// Returns the local and remote address of each established BGP connection of n1.
 fn connections(lab: &Lab) -> BTreeSet<String> {
     let text = lab.on_node("n1", &["ss", "-Htn", "state", "established", "( sport = 179 or dport = 179 )"]);
     text.lines().map(|line| line.split_whitespace().skip(2).collect::<Vec<_>>().join(" ")).collect()
 }
 
-/// The node's routes to what both top-of-rack routers announce, of each family.
+/// Returns the routes of n1 to the prefixes that both top-of-rack routers announce, one per family.
 fn routes(lab: &Lab) -> [String; 2] {
     BEHIND_BOTH.map(|(prefix, _)| {
         let family = if prefix.contains(':') { "-6" } else { "-4" };
@@ -336,7 +338,7 @@ fn routes(lab: &Lab) -> [String; 2] {
     })
 }
 
-/// A router has a route to the pod in each family, once its software has written it into the kernel.
+/// Asserts that a router reaches the pod in each family, waiting until its daemon has installed the routes.
 fn assert_reaches_pod(lab: &Lab, router: &str) {
     for address in lab.addresses("default/p1") {
         let address = address.to_string();
@@ -345,9 +347,9 @@ fn assert_reaches_pod(lab: &Lab, router: &str) {
     }
 }
 
-/// Waits until packets pass by both links, in both directions and families, and BFD watches the routers.
+/// Waits until packets pass on both links, in both directions and families, and BFD is up with all peers.
 fn wait_for_both_links(lab: &Lab) {
-    wait_until("both links lead to what both routers announce", SOON, || {
+    wait_until("the routes to the shared prefixes use both links", SOON, || {
         let is_by_both = |route: &String| ["eth0", "eth1"].iter().all(|link| route.contains(link));
         routes(lab).iter().all(is_by_both)
     });
@@ -358,7 +360,7 @@ fn wait_for_both_links(lab: &Lab) {
     TORS.iter().for_each(|router| assert_reaches_pod(lab, router));
 }
 
-/// Cuts the node off from one router after the other, while streams of both families pass by each.
+/// Disconnects n1 from each router in turn, while streams of both families pass through each router.
 fn packets_take_the_other_link_within_a_second(lab: &Lab) {
     let addresses: [IpAddr; 2] = BEHIND_BOTH.map(|(_, address)| address.parse().unwrap());
     let echoes = TORS.map(|router| addresses.map(|address| Echo::start(&lab.netns(router), address)));
@@ -372,7 +374,7 @@ fn packets_take_the_other_link_within_a_second(lab: &Lab) {
         wait_until("the other router gets the streams of both families", SOON, || {
             echoes[other].iter().zip(before).all(|(echo, before)| echo.senders() > before)
         });
-        // One packet was sent each millisecond.
+        // The streams send one packet per millisecond, so 1,000 lost packets equal one second.
         let [moved, stayed] = streams.map(|streams| -> Vec<usize> {
             streams.into_iter().map(|stream| stream.finish().lost.len()).collect()
         });
@@ -386,7 +388,8 @@ fn packets_take_the_other_link_within_a_second(lab: &Lab) {
     }
 }
 
-/// Starts streams to an address that both routers have until the node sends one to the router with this echo.
+/// Starts streams to an address that both routers have, until ECMP sends one to the router that runs `echo`. Returns that
+/// stream.
 fn stream_by(lab: &Lab, address: IpAddr, echo: &Echo) -> Probe {
     let before = echo.senders();
     let start = |_| Probe::start(&lab.netns("default_p1"), address, Duration::from_millis(1));

@@ -1,4 +1,4 @@
-//! Few descriptors, little memory.
+//! Tests of an agent that has few file descriptors or little memory.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,15 +12,15 @@ use tartan_scenarios::{Container, Lab, Probe, Run, holds_within, programs, run_c
 
 use crate::harness::{kernel, wait_for_kernel, wait_healthy};
 
-/// Pods that come at once.
+/// Number of pods that are added concurrently.
 const AT_ONCE: usize = 50;
 
-/// A lab of one node whose agent has these limits, in the words of prlimit(1).
+/// Starts a one-node lab whose agent runs under `limit`, which is an option of prlimit(1).
 fn lab_with(name: &str, limit: &str) -> Lab {
     let lab =
         Lab::up(name, &["--nodes", "1", "--pods", "0", "--family", "dual", "--set", "attachment=routed"]);
     lab.lab(&["fault", "add", "stop", "n1"]).ok();
-    // A process has the limits of the one that starts it.
+    // The restarted agent inherits the limits of the process that starts it.
     let mut command = Command::new("prlimit");
     command.arg(limit).arg(programs().join("tartan")).args(["lab", "--name", lab.name(), "fault", "clear"]);
     run_command(&mut command).ok();
@@ -31,7 +31,7 @@ fn descriptors(lab: &Lab) -> usize {
     fs::read_dir(format!("/proc/{}/fd", lab.agent("n1"))).expect("a process").count()
 }
 
-/// Calls the plugin for all containers at once.
+/// Runs the CNI command for all containers concurrently.
 fn all_at_once(containers: &[Container], command: &str) -> Vec<Run> {
     std::thread::scope(|scope| {
         let calls: Vec<_> =
@@ -45,7 +45,7 @@ fn addresses(runs: &[Run]) -> BTreeSet<String> {
     ips.map(|ip| ip["address"].to_string()).collect()
 }
 
-/// A connection that says nothing.
+/// Opens `number` connections to the agent that send nothing.
 fn idle(lab: &Lab, number: usize) -> Vec<UnixStream> {
     let socket = lab.file("n1", "tartand.sock");
     (0..number).map(|_| UnixStream::connect(&socket).expect("room in the backlog")).collect()
@@ -71,7 +71,7 @@ fn with_256_descriptors_fifty_pods_come_and_go_beside_idle_connections() {
     let runs = all_at_once(&containers, "ADD");
     assert!(runs.iter().all(|run| run.code == 0), "{runs:?}");
     assert_eq!(addresses(&runs).len(), 2 * AT_ONCE);
-    // More than can be served: whoever comes behind them waits, and nothing breaks.
+    // With more connections than the agent can serve, later clients wait, and nothing fails.
     let many = idle(&lab, 300);
     let last = Container::make(&lab, "n1", AT_ONCE);
     std::thread::scope(|scope| {
@@ -79,7 +79,7 @@ fn with_256_descriptors_fifty_pods_come_and_go_beside_idle_connections() {
         std::thread::sleep(Duration::from_millis(300));
         assert!(!adding.is_finished());
         let taken = descriptors(&lab);
-        assert!(taken < 256 - 24, "{taken} of 256 descriptors: none are left for the agent itself");
+        assert!(taken < 256 - 24, "{taken} of 256 descriptors: the agent has reserved none for itself");
         drop((some, many));
         adding.join().expect("a call").ok();
     });
@@ -99,8 +99,8 @@ fn without_descriptors_a_pod_is_to_come_again_later() {
         let limit = format!("--nofile={most}:256");
         run_command(Command::new("prlimit").args(["--pid", &agent.to_string(), &limit])).ok();
     };
-    // One for the connection, and hardly one for the namespace that comes along.
-    // The limit applies to the numbers of descriptors, which have gaps.
+    // Leave one free descriptor for the connection, and probably none for the namespace descriptor that is sent over it. The
+    // limit applies to descriptor numbers, and the numbers in use have gaps.
     let is_free = |number: &usize| fs::symlink_metadata(format!("/proc/{agent}/fd/{number}")).is_err();
     limit((0..=open).find(is_free).expect("a free number") + 1);
     let container = Container::make(&lab, "n1", 1);
@@ -115,10 +115,10 @@ fn without_descriptors_a_pod_is_to_come_again_later() {
     wait_for_kernel(&lab, &before);
 }
 
-/// What the pages of a released program take, in KiB. Those of one that is built for tests are twice as many.
+/// Resident size of a release binary's pages, in KiB. A test build needs twice as much.
 const RELEASED_PROGRAM: u64 = 14 << 10;
 
-/// The most memory that the agent had resident so far, in KiB, with a released program's pages in place of its own.
+/// Returns the agent's peak resident memory in KiB, adjusted to the size of a release binary.
 fn peak(lab: &Lab) -> u64 {
     let status = fs::read_to_string(format!("/proc/{}/status", lab.agent("n1"))).expect("a process");
     let value = |key: &str| {
@@ -143,7 +143,8 @@ fn fifty_pods_at_once_beside_all_the_connections_there_may_be_fit_32_mib() {
 
 #[test]
 fn an_agent_that_dies_for_want_of_memory_has_promised_nothing_that_the_next_one_does_not_keep() {
-    // Less than the stacks of as many connections: threads cannot be started, and at last nothing can be allocated.
+    // The limit is too low for the thread stacks of all the connections below. First threads fail to start, then allocations
+    // fail.
     let lab = lab_with("t-memory", &format!("--as={}", 100 << 20));
     let before = kernel(&lab, "n1");
     for pod in ["a", "b"] {
@@ -152,15 +153,15 @@ fn an_agent_that_dies_for_want_of_memory_has_promised_nothing_that_the_next_one_
     let probe =
         Probe::start(&lab.netns("default_a"), lab.addresses("default/b")[0], Duration::from_millis(1));
     let containers: Vec<Container> = (0..AT_ONCE).map(|n| Container::make(&lab, "n1", n)).collect();
-    // It may die before the last of them is there.
+    // The agent may die before all connections are open.
     let socket = lab.file("n1", "tartand.sock");
     let idle: Vec<UnixStream> = (0..90).map_while(|_| UnixStream::connect(&socket).ok()).collect();
     let runs = all_at_once(&containers, "ADD");
     let code = |run: &Run| if run.code == 0 { 0 } else { run.json()["code"].as_u64().unwrap_or(u64::MAX) };
     assert!(runs.iter().all(|run| [0, 11].contains(&code(run))), "{runs:?}");
-    assert!(runs.iter().any(|run| run.code != 0), "there was memory for all");
+    assert!(runs.iter().any(|run| run.code != 0), "no ADD ran out of memory");
     drop(idle);
-    // Without the limit, as somebody who found the reason starts it.
+    // Restart the agent without the limit, as an operator would after finding the cause.
     lab.end_agent("n1", Signal::SIGKILL);
     lab.start_agent("n1");
     let rows: Value = lab.ask("n1", &["endpoints"]);
@@ -168,7 +169,7 @@ fn an_agent_that_dies_for_want_of_memory_has_promised_nothing_that_the_next_one_
         let address = ip.trim_matches('"').split('/').next().expect("an address").to_string();
         assert!(
             rows.to_string().contains(&format!("\"{address}\"")),
-            "{address} was given, and is not in {rows}"
+            "{address} was assigned, but is missing from {rows}"
         );
     }
     for container in &containers {

@@ -1,4 +1,4 @@
-//! State that is lost or spoilt.
+//! Tests of an agent whose stored state is deleted or corrupted.
 
 use std::fs;
 use std::net::IpAddr;
@@ -10,19 +10,19 @@ use tartan_scenarios::{Container, Lab, Probe, wait_until};
 
 use crate::harness::{kernel, reasons, refused, wait_healthy};
 
-/// How long a change may take to be known.
+/// Maximum time to wait for a change to become visible.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 fn lab(name: &str, pods: &str) -> Lab {
     Lab::up(name, &["--nodes", "2", "--pods", pods, "--family", "dual", "--set", "attachment=routed"])
 }
 
-/// The id of the first node, whose agent answers before it is healthy.
+/// Returns the ID of node `n1`. This also works while its agent is unhealthy.
 fn id(lab: &Lab) -> Value {
     lab.status("n1")["id"].clone()
 }
 
-/// The namespaces of these pods that have this address, on an interface that leads anywhere.
+/// Returns how many of the pods have `address` on an interface.
 fn holders(lab: &Lab, pods: &[&str], address: IpAddr) -> usize {
     let has = |pod: &&&str| lab.in_pod(pod, &["ip", "-o", "address"]).contains(&format!(" {address}/"));
     pods.iter().filter(has).count()
@@ -48,8 +48,8 @@ fn a_state_folder_that_is_lost_while_the_agent_runs_costs_no_traffic_and_gives_n
     let outcome = probe.finish();
     assert!(outcome.sent > 0 && outcome.lost.is_empty(), "{outcome:?}");
 
-    // The next agent is a new node under the old name. It knows no pod, so it cuts off those that are there, before
-    // it gives their addresses to others.
+    // The restarted agent is a new node with the old name. It has no record of the existing pods, so it disconnects them before
+    // it assigns their addresses to new pods.
     let old = lab.addresses("default/p1");
     let status = lab.status("n1");
     let blocks = status["networks"][0]["blocks"].clone();
@@ -58,14 +58,14 @@ fn a_state_folder_that_is_lost_while_the_agent_runs_costs_no_traffic_and_gives_n
     assert_ne!(id(&lab), status["id"]);
     lab.lab(&["pod", "add", "new", "--node", "n1"]).ok();
     let new = lab.addresses("default/new");
-    assert_eq!(new, old, "it has the first address of the block again");
+    assert_eq!(new, old, "the new pod must get the block's first address again");
     for address in new {
         assert_eq!(holders(&lab, &["p1", "p2", "new"], address), 1);
     }
     wait_healthy(&lab, "n1");
     assert_eq!(lab.ask("n1", &["status"])["networks"][0]["blocks"], blocks);
     wait_until("n2 knows two nodes", PATIENCE, || lab.ask("n2", &["nodes"]).as_array().unwrap().len() == 2);
-    // What the runtime then deletes is gone already.
+    // DEL succeeds for the old pods, although the agent has already removed them.
     lab.lab(&["pod", "rm", "p1"]).ok();
     there.del();
     container.add();
@@ -89,10 +89,10 @@ fn with_state_and_store_gone_the_cluster_begins_anew_and_nothing_of_before_is_le
     for node in ["n1", "n2"] {
         lab.end_agent(node, Signal::SIGTERM);
         lab.start_agent(node);
-        wait_until("the node says that there is no network", PATIENCE, || {
+        wait_until("the node reports that there is no network", PATIENCE, || {
             reasons(&lab, node).join("; ").contains("there is no network")
         });
-        wait_until("our links are gone", PATIENCE, || {
+        wait_until("Tartan's links are removed", PATIENCE, || {
             let links = lab.on_node(node, &["ip", "-o", "link"]);
             !links.contains(": tartan") && !links.contains(": tt")
         });
@@ -115,7 +115,7 @@ fn a_name_whose_node_lost_its_id_is_free_when_its_lease_is_over() {
     let run = refused(&lab, "n1");
     assert_eq!(run.code, 2, "{run:?}");
     assert!(run.stderr.contains("the name n1 is held by the live node"), "{run:?}");
-    // As time would.
+    // Expire the lease instead of waiting for it.
     let store = rusqlite::Connection::open(lab.file("store", "tartan.db")).unwrap();
     store.execute("UPDATE lease SET expires_ms = 1 WHERE name = 'n1'", []).unwrap();
     drop(store);
@@ -136,7 +136,7 @@ fn a_spoilt_file_is_refused_by_name_and_the_traffic_goes_on() {
     for (place, name) in files.map(|file| file.split_once('/').unwrap()) {
         let file = lab.file(place, name);
         if name.ends_with(".db") {
-            // What is still in the log beside it would make up for the damage.
+            // Checkpoint first. Otherwise, SQLite would read intact pages from the WAL and hide the corruption.
             let move_log = "PRAGMA wal_checkpoint(TRUNCATE)";
             rusqlite::Connection::open(&file).unwrap().query_row(move_log, [], |_| Ok(())).unwrap();
         }
@@ -168,7 +168,7 @@ fn records_that_are_lost_while_the_id_is_kept_cut_off_what_they_do_not_know() {
     for file in ["records.db", "records.db-wal", "records.db-shm"] {
         fs::remove_file(lab.file("n1", &format!("state/{file}"))).unwrap();
     }
-    // An ADD that waits for the agent is served in its first turns.
+    // An ADD that is already retrying is served right after the agent starts.
     let container = Container::make(&lab, "n1", 1);
     let result = std::thread::scope(|scope| {
         let adding = scope.spawn(|| {

@@ -1,4 +1,5 @@
-//! Long life: what an agent lives through in years. Other releases, full and lost disks, storms, limits, clocks.
+//! Tests of events in an agent's long-term operation: upgrades and downgrades, full or lost disks, bursts of netlink events,
+//! resource limits and clock changes.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

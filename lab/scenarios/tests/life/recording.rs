@@ -13,7 +13,7 @@ use rusqlite::types::ValueRef;
 use serde_json::Value;
 use tartan_scenarios::Lab;
 
-/// The recorded directories, by their names in a recording and their paths in a lab.
+/// The recorded directories, as pairs of the name in a recording and the path in a lab.
 const DIRECTORIES: [(&str, &str); 3] = [("n1", "n1/state"), ("n2", "n2/state"), ("store", "store")];
 const ETCD_PREFIX: &str = "/tartan/";
 
@@ -41,7 +41,7 @@ impl Recording {
         }
     }
 
-    /// Replaces the state of a lab whose agents are not running.
+    /// Replaces the state of a lab with this recording. The lab's agents must not be running.
     pub(crate) fn restore(&self, lab: &Lab, uses_etcd: bool) {
         for (name, target) in directories(lab, uses_etcd) {
             fs::remove_dir_all(&target).unwrap();
@@ -80,7 +80,8 @@ impl Recording {
     }
 }
 
-/// With etcd, the lab's `store` directory belongs to the running server.
+/// Returns the names and paths of the directories to record. With etcd, `store` is skipped, because it belongs to the running
+/// server.
 fn directories(lab: &Lab, uses_etcd: bool) -> impl Iterator<Item = (&'static str, PathBuf)> {
     let recorded = DIRECTORIES.into_iter().filter(move |(name, _)| !uses_etcd || *name != "store");
     recorded.map(|(name, path)| (name, lab.file(path, "")))
@@ -90,7 +91,7 @@ fn files(directory: &Path) -> Vec<PathBuf> {
     fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect()
 }
 
-/// Returns the keys that outlive the agents: those without a lease.
+/// Returns the etcd keys that have no lease, and so outlive the agents, with their values.
 fn etcd_entries(lab: &Lab) -> BTreeMap<String, String> {
     let keys = lab.etcdctl(&["get", ETCD_PREFIX, "--prefix", "--keys-only"]);
     let has_no_lease = |key: &&str| lab.etcdctl(&["get", key, "-w", "fields"]).contains("\"Lease\" : 0\n");
@@ -98,7 +99,7 @@ fn etcd_entries(lab: &Lab) -> BTreeMap<String, String> {
     keys.split_whitespace().filter(has_no_lease).map(entry).collect()
 }
 
-/// Returns SQL that creates the database again.
+/// Returns SQL that recreates the database.
 fn dump(file: &Path) -> String {
     let database = Connection::open(file).unwrap();
     let mut sql = String::from("BEGIN TRANSACTION;\n");

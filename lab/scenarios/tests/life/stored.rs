@@ -1,4 +1,4 @@
-//! Agents open the state that commit 54023dff stored, with every preset and every store outside Kubernetes.
+//! Tests that agents can open the state written by commit 54023dff, with every preset and every store except Kubernetes.
 //!
 //! Each directory in `stored-54023dff` holds what two agents left after SIGKILL, and what they answered just before. The keys
 //! and the password in it belong to a lab that no longer exists. To record another build, run `record` with the clock set
@@ -53,7 +53,7 @@ impl Setup {
         self.objects.iter().map(|name| test_directory().join(format!("stored-objects/{name}.yaml")))
     }
 
-    /// The lab always has the same name, because its nodes derive their machine IDs from it.
+    /// Starts the lab for this setup. Its name is always the same, because the nodes derive their machine IDs from it.
     fn lab(&self, programs: &Path) -> Lab {
         let options = ["--preset", self.preset, "--store", self.store, "--family", "dual"];
         let options = [options.as_slice(), &["--nodes", "2", "--pods", "0"]].concat();
@@ -93,7 +93,7 @@ fn includes(now: &Value, recorded: &Value) -> bool {
     match (now, recorded) {
         (Value::Object(now), Value::Object(recorded)) => recorded
             .iter()
-            // The level of kinds that an agent knows rises with releases.
+            // Skip `knows`, the level of object kinds that an agent supports, because it increases with releases.
             .filter(|(key, _)| *key != "knows")
             .all(|(key, value)| now.get(key).is_some_and(|now| includes(now, value))),
         (Value::Array(now), Value::Array(recorded)) => {
@@ -150,7 +150,8 @@ fn recreate_pod(lab: &Lab, node: &str, pod: &Value) {
     assert_eq!(records.execute(&sql, []).unwrap(), 1);
 }
 
-/// Starts today's agents on a recording. They must give the recorded answers, and serve new pods by the recorded policies.
+/// Starts the current agents on a recording. They must return the recorded answers, and apply the recorded policies to new
+/// pods.
 fn assert_opens(setup: &Setup) {
     let _lock = tartan_scenarios::lock();
     let recording = Recording(test_directory().join("stored-54023dff").join(setup.name()));

@@ -1,4 +1,4 @@
-//! Storms of foreign links, heard and not heard.
+//! Tests of bursts of events about links that are not Tartan's, with and without an overflow of the agent's netlink queue.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -13,12 +13,14 @@ use tartan_scenarios::{Lab, Probe, programs, wait_until_traced};
 
 use crate::harness::{kernel, wait_for_kernel, wait_healthy};
 
-/// Links in a storm: both ends of each pair count.
+/// Number of links in a burst. Both ends of each veth pair count.
 const LINKS: usize = 1000;
-/// Changes of one link, each with a notice of 2.3 kB: with a storm's, more than the 16 MiB that a queue has.
+/// Number of changes made to one link. Each causes a 2.3 kB notification. Together with a burst, they overflow the 16 MiB
+/// netlink queue.
 const CHANGES: usize = 8000;
 
-/// Makes and removes 1,000 links that are not ours; the removals go together, since each waits for RCU.
+/// Creates and deletes 1,000 links that are not Tartan's. They are deleted as one group, because each deletion waits for an RCU
+/// grace period.
 fn storm(lab: &Lab, folder: &Path) {
     let mut batch = String::new();
     for n in 0..LINKS / 2 {
@@ -34,7 +36,7 @@ fn run_batch(lab: &Lab, folder: &Path, batch: &str) {
     lab.on_node("n1", &["ip", "-batch", file.to_str().expect("text")]);
 }
 
-/// Notices that the kernel could not queue, over all sockets of a node.
+/// Returns the number of notifications that the kernel dropped, summed over all netlink sockets of `n1`.
 fn dropped(lab: &Lab) -> u64 {
     let table = lab.on_node("n1", &["cat", "/proc/net/netlink"]);
     table.lines().skip(1).filter_map(|line| line.split_whitespace().nth(8)?.parse::<u64>().ok()).sum()
@@ -58,7 +60,7 @@ fn a_thousand_foreign_links_cost_little_and_change_nothing() {
     assert!(outcome.lost.is_empty(), "{outcome:?}");
 }
 
-/// Writes down what a process asks of the kernel by netlink.
+/// Starts strace to record the netlink requests of a process in `file`.
 fn trace(lab: &Lab, pid: i32, file: &Path) -> Child {
     let mut command = Command::new(programs().join("tartan"));
     command.args([
@@ -99,7 +101,7 @@ fn what_was_not_heard_is_read_once_and_repaired() {
     run_batch(&lab, folder.path(), &(0..CHANGES).map(changes).collect::<String>());
     assert!(dropped(&lab) > 0, "the queue was not full");
     lab.on_node("n1", &["ip", "link", "delete", "f"]);
-    // Of this no notice comes any more: a way that no probe takes.
+    // The queue is full, so the agent gets no notification of this deletion. The probe does not use this route.
     let ways = lab.on_node("n1", &["ip", "-6", "route", "show", "dev", "tartan.1", "proto", "116"]);
     let way = ways.split_whitespace().next().expect("a route to the other node's pods");
     lab.on_node("n1", &["ip", "-6", "route", "delete", way]);
@@ -107,14 +109,14 @@ fn what_was_not_heard_is_read_once_and_repaired() {
     let used = cpu(agent);
     kill(pid, Signal::SIGCONT).expect("the agent");
     wait_for_kernel(&lab, &before);
-    // Long enough for a loop to show.
+    // Wait long enough to detect an agent that rereads the links in a loop.
     std::thread::sleep(Duration::from_millis(500));
     kill(Pid::from_raw(i32::try_from(strace.id()).expect("a pid")), Signal::SIGINT).expect("strace");
     strace.wait().expect("strace");
     let asked = fs::read_to_string(&file).expect("a trace");
     let is_dump = |line: &&str| line.contains("RTM_GETLINK") && line.contains("NLM_F_DUMP");
     let reads = asked.lines().filter(is_dump).count();
-    // One, and a second where the reading was overtaken by a change (NLM_F_DUMP_INTR).
+    // Expect one dump, plus retries if a change interrupted the dump (NLM_F_DUMP_INTR).
     assert!((1..=3).contains(&reads), "{reads} reads\n{asked}");
     assert!(cpu(agent) - used < Duration::from_millis(1500));
     wait_healthy(&lab, "n1");

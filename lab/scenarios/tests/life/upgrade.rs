@@ -1,4 +1,4 @@
-//! Other releases: what an earlier one left is taken over, what a later one left is let be.
+//! Tests that an agent adopts the state of an older release, and preserves the state of a newer release.
 //!
 //! `release-0.1.0` is what two agents of that release left on disk after SIGKILL: two networks, two pods on n1, and one
 //! pod that was deleted. A release that changes a format must still start on it (`docs/decisions`).
@@ -34,7 +34,7 @@ fn clear(folder: &Path) {
     fs::create_dir(folder).expect("a folder");
 }
 
-/// A lab whose agents are stopped and have the recorded state; the pods' links are there, as after an upgrade.
+/// Returns a lab whose agents are stopped and have the recorded state. The pods' links exist, as they do after an upgrade.
 fn lab_of_before() -> Lab {
     let lab =
         Lab::up("t-old", &["--nodes", "2", "--pods", "0", "--family", "dual", "--set", "attachment=routed"]);
@@ -63,7 +63,7 @@ fn records(lab: &Lab) -> PathBuf {
     lab.file("n1", "state/records.db")
 }
 
-/// What is known of the recorded pods and blocks.
+/// Asserts that the agents have adopted the recorded node IDs, pods and blocks.
 #[track_caller]
 fn assert_taken_over(lab: &Lab) {
     assert_eq!(lab.ask("n1", &["status"])["id"], N1);
@@ -85,7 +85,7 @@ fn assert_taken_over(lab: &Lab) {
         rows.as_array().unwrap().iter().filter(|row| owned(row)).map(|row| &row["block"]).collect();
     assert_eq!(blocks, ["10.245.0.0/24", "fd00:10:245::/64", "10.244.1.0/24", "fd00:10:244::/64"]);
     assert_eq!(rows.as_array().unwrap().len(), 8);
-    // The networks were numbered in the order in which they came, not in that of their names.
+    // The networks were numbered in order of creation, not by name.
     let bridges = lab.on_node("n1", &["ip", "-o", "link", "show", "type", "bridge"]);
     assert!(bridges.contains("tartan1:") && !bridges.contains("tartan0:"), "{bridges}");
     let port = lab.on_node("n1", &["ip", "-o", "link", "show", "tt6fcef3c18f72"]);
@@ -101,11 +101,11 @@ fn an_agent_takes_over_what_release_0_1_0_left() {
     lab.lab(&["fault", "add", "kill", "n2"]).ok();
     lab.lab(&["fault", "clear"]).ok();
     assert_taken_over(&lab);
-    // The address of the pod that was deleted is given last, those of the others not at all.
+    // A new pod gets an unused address: the deleted pod's address is reused last, and the other addresses are still in use.
     let container = Container::make(&lab, "n1", 1);
     assert_eq!(container.add()["ips"][0]["address"], "10.244.1.4/32");
     container.del();
-    // Its runtime knows a pod by what the earlier release told it.
+    // The runtime can delete a pod by the container ID that the older release recorded.
     let mut del = container.command("DEL");
     del.env("CNI_CONTAINERID", WEB).env("CNI_NETNS", "");
     run_plugin(&mut del, &container.conf()).0.ok();
@@ -118,7 +118,7 @@ fn what_a_later_release_wrote_is_let_be() {
     let lab = lab_of_before();
     let shared = lab.file("store", "tartan.db");
     let change = |file: &Path, sql: &str| make_database(file, sql);
-    // New fields in what is known, and new kinds of things.
+    // Add unknown fields to existing records, and add records of an unknown kind.
     let with = |key: &str, field: &str| {
         format!(
             "UPDATE entry SET value = CAST('{{{field},' || substr(CAST(value AS TEXT), 2) AS BLOB) WHERE key = '{key}';
@@ -194,13 +194,13 @@ fn a_network_that_is_not_understood_costs_no_running_pod_anything() {
         let reasons = reasons(&lab, node);
         reasons.iter().any(|reason| reason.contains("network/default") && reason.contains("teleport"))
     };
-    let wait_until_told = || wait_until("n1 names the network", Duration::from_secs(5), || says_so("n1"));
+    let wait_until_told = || wait_until("n1 reports the invalid network", Duration::from_secs(5), || says_so("n1"));
     wait_until_told();
     let before = kernel(&lab, "n1");
-    // An agent that starts with it knows nothing of the network, and so takes nothing away.
+    // An agent that starts while the network cannot be parsed knows nothing about that network, so it must not remove anything.
     lab.end_agent("n1", Signal::SIGKILL);
     lab.start_agent("n1");
-    // It answers before it has read the store.
+    // The agent answers requests before it has read the store, so wait again.
     wait_until_told();
     let container = Container::make(&lab, "n1", 1);
     let (run, _) = container.call("STATUS");

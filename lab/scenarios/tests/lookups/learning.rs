@@ -1,4 +1,5 @@
-//! An answer allows its addresses before the pod gets it, for as long as it should, and at little cost.
+//! Tests of learning addresses from DNS answers: they are allowed before the pod receives the answer, expire at the right time,
+//! and cost little.
 
 use std::io::{Read, Write};
 use std::net::IpAddr;
@@ -28,7 +29,7 @@ fn assert_no_syn_is_denied(lab: &Lab, resolver: IpAddr, rounds: std::ops::Range<
     });
 }
 
-/// Returns the number that every transaction increases (linux/netfilter/nf_tables.h, `NFT_MSG_GETGEN`).
+/// Returns the nftables generation number, which every transaction increases (linux/netfilter/nf_tables.h, `NFT_MSG_GETGEN`).
 fn nftables_generation() -> u32 {
     let [family, kind, protocol] = [nix::libc::AF_NETLINK, nix::libc::SOCK_RAW, nix::libc::NETLINK_NETFILTER];
     let mut socket = socket2::Socket::new(family.into(), kind.into(), Some(protocol.into())).unwrap();
@@ -88,7 +89,7 @@ fn aliases_large_answers_and_a_cache_on_the_node_teach() {
     let lab = open("--preset calico");
     apply(&lab, &policy(&["*.allowed.test", "H2.cdn.test."]));
     let client = lab.netns("default_client");
-    // A rule may name the question, or the target of a CNAME record.
+    // A rule may match either the queried name or the target of a CNAME record.
     for (name, number) in [("alias1.allowed.test", 1), ("alias2.other.test", 2)] {
         look_up(&client, RESOLVER, name, number);
         assert_allowed(&client, number);
@@ -170,7 +171,7 @@ fn connections_outlive_their_address_but_not_their_rule() {
         &["explain", "client", &format!("{}:{PORT}", server_address(Family::Ipv4, 1)), "-o", "json"],
     );
     assert_eq!(explained.json()["lookup"], "expired");
-    // Another policy makes the kernel check every connection again.
+    // Applying another policy makes the kernel check every connection again.
     apply(&lab, &tartan_scenarios::policies::only_from("client", &["other"]));
     assert!(echoes(&stream, PATIENCE));
     lab.end_agent("n1", nix::sys::signal::Signal::SIGKILL);
@@ -247,7 +248,8 @@ fn a_flood_of_lookups_does_not_starve_another_pod() {
     });
 }
 
-/// Prints the tenth percentiles of interleaved lookups: on a node without the table, without a rule by name, and with one.
+/// Prints the 10th percentile of lookup time in three interleaved cases: a node without the lookup table, a pod without a DNS
+/// name rule, and a pod with one.
 #[test]
 #[ignore = "a measurement: cargo xtask soak"]
 fn the_delay_of_a_lookup_is_measured() {

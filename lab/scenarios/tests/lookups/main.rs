@@ -1,4 +1,4 @@
-//! Egress rules by DNS name, with real agents and packets.
+//! Tests of egress rules that match DNS names, with real agents and packets.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -1,4 +1,4 @@
-//! DNS keeps working, and known addresses stay allowed, whatever happens to the agent.
+//! Tests that DNS keeps working, and learned addresses stay allowed, while the agent is down, frozen or restarting.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -43,7 +43,7 @@ fn a_frozen_agent_blocks_lookups_for_two_seconds() {
     let start = Instant::now();
     let resolves =
         || in_client(&lab, || Stub::udp(RESOLVER, GLANCE).resolve("h1.allowed.test", Family::Ipv4).is_ok());
-    // This query is sent after the limit, so a slow machine cannot make the test fail.
+    // The second query below is sent after the two-second limit, so a slow machine cannot make the test fail.
     std::thread::sleep(Duration::from_millis(100));
     let is_held = !resolves() || start.elapsed() > Duration::from_secs(1);
     std::thread::sleep(Duration::from_millis(2100).saturating_sub(start.elapsed()));

@@ -1,4 +1,4 @@
-//! `explain`, `flows`, `plan` and `policy suggest` know servers by name.
+//! Tests that `explain`, `flows`, `plan` and `policy suggest` identify servers by DNS name.
 
 use serde_json::Value;
 use tartan_model::Family;

@@ -19,7 +19,7 @@ pub(crate) const CACHE: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 20, 10));
 pub(crate) const PORT: u16 = 443;
 pub(crate) const OTHER_PORT: u16 = 80;
 
-/// Starts the lab without a policy.
+/// Starts the lab without any policy.
 pub(crate) fn open(options: &str) -> Lab {
     let trusted = json!([RESOLVER, RESOLVER_V6, SERVICE, CACHE]);
     let all = format!(
@@ -59,7 +59,7 @@ pub(crate) fn in_client<T: Send>(lab: &Lab, run: impl FnOnce() -> T + Send) -> T
     inside(&lab.netns("default_client"), run)
 }
 
-/// Looks up a name's IPv4 address, and checks that the answer has the address with this number.
+/// Looks up the IPv4 address of `name`, and asserts that the answer is the address of test server `number`.
 #[track_caller]
 pub(crate) fn look_up(netns: &Path, resolver: IpAddr, name: &str, number: u32) {
     let addresses = inside(netns, || Stub::udp(resolver, PATIENCE).resolve(name, Family::Ipv4)).unwrap();
@@ -98,7 +98,7 @@ pub(crate) fn metric(lab: &Lab, name: &str) -> f64 {
     *samples.get(name).unwrap_or_else(|| panic!("no {name} in {samples:?}"))
 }
 
-/// Returns the message of a condition of `n1`.
+/// Returns the message of the status condition `code` on `n1`, if the node reports it.
 pub(crate) fn condition(lab: &Lab, code: &str) -> Option<String> {
     let status = lab.verb("n1", &["status", "-o", "json"]).json();
     let found = status["conditions"].as_array()?.iter().find(|it| it["code"] == code)?;

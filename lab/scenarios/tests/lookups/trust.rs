@@ -1,4 +1,4 @@
-//! Only a trusted resolver's answer to a pod's own query teaches an address, and only for that pod.
+//! Tests that an address is learned only from a trusted resolver's answer to a pod's own query, and only for that pod.
 
 use std::net::UdpSocket;
 
@@ -8,7 +8,7 @@ use tartan_scenarios::{Container, Lab, inside};
 
 use crate::testbed::*;
 
-/// Checks that `client` gains nothing from a lookup of address 1, although a proper lookup then allows it.
+/// Asserts that `client` still cannot reach server 1 after `look_up_badly` has run, and that a valid lookup then allows it.
 fn teaches_nothing(look_up_badly: impl Fn(&Lab)) {
     for preset in ["canal", "weave"] {
         let lab = up(&format!("--preset {preset}"));
@@ -61,7 +61,7 @@ fn an_answer_from_another_pod_teaches_nothing() {
         socket.send_to(&query("silent1.allowed.test", Family::Ipv4, 7), (RESOLVER, 53)).unwrap();
         let forged = answer(&query("h1.allowed.test", Family::Ipv4, 7)).unwrap();
         lab.in_pod("other", &["ip", "address", "add", &RESOLVER.to_string(), "dev", "lo"]);
-        // The pod must be allowed to send its answer.
+        // Remove `other` from the policy, so that it may send the forged answer.
         let client = lab.addresses("default/client")[0];
         tartan_scenarios::policies::apply(lab, &policy(&["*.allowed.test"]).replace(", 'other'", ""));
         for source in [RESOLVER, lab.addresses("default/other")[0]] {
@@ -92,7 +92,7 @@ fn a_pod_that_takes_over_an_address_inherits_nothing() {
     assert!(is_denied(&second.netns(), 1, PORT));
     look_up(&second.netns(), RESOLVER, "h1.allowed.test", 1);
     assert_allowed(&second.netns(), 1);
-    // The pod ends while its agent is down.
+    // The pod is deleted while its agent is down.
     lab.end_agent("n1", nix::sys::signal::Signal::SIGTERM);
     second.call("DEL");
     lab.start_agent("n1");

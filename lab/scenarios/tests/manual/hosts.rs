@@ -9,7 +9,7 @@ use tartan_scenarios::site::Engine;
 use tartan_vm::{Cache, Machine, Release};
 use tempfile::TempDir;
 
-/// Prepares a host. It needs the variables `NUMBER`, `ENGINE` and `PACKAGE`.
+/// The script that prepares a host. It needs the variables `NUMBER`, `ENGINE` and `PACKAGE`.
 const PREPARE: &str = include_str!("host.sh");
 
 /// The hosts `n1`, `n2` and so on, at 192.0.2.1 and the following addresses. Each starts when a step first names it.
@@ -18,16 +18,16 @@ pub(crate) struct Hosts {
     switch: Machine,
     engine: Engine,
     cache: Cache,
-    /// `/site` on every host.
+    /// The directory that every host sees as `/site`.
     shared: TempDir,
 }
 
 impl Hosts {
-    /// Returns `None` if the cache lacks Debian 13: the test counts as skipped.
+    /// Starts the switch. Returns `None` if Debian 13 is not in the cache, in which case the test is skipped.
     pub(crate) fn prepare(engine: Engine) -> Option<Hosts> {
         let cache = Cache::of_user().unwrap();
         if !cache.has(Release::Trixie) {
-            println!("SKIPPED: nothing of Debian 13 in ~/.cache/tartan-vm: cargo xtask kernels");
+            println!("SKIPPED: Debian 13 is not in ~/.cache/tartan-vm: run cargo xtask kernels");
             return None;
         }
         let switch = Machine::start(&cache, Release::Trixie, "switch").unwrap();
@@ -35,7 +35,7 @@ impl Hosts {
         Some(Hosts { hosts: BTreeMap::new(), switch, engine, cache, shared: pack(&programs()) })
     }
 
-    /// Runs a script in `/root` of a host, which is `n1` unless it is named.
+    /// Runs a script in `/root` on the host `name`. An empty name means `n1`.
     pub(crate) fn run(&mut self, name: &str, script: &str) -> Output {
         let name = if name.is_empty() { "n1" } else { name };
         if !self.hosts.contains_key(name) {
@@ -47,7 +47,7 @@ impl Hosts {
     fn start(&self, name: &str) -> Machine {
         let host = Machine::start_in_site(&self.cache, Release::Trixie, name, self.shared.path()).unwrap();
         self.switch.connect(&host).unwrap();
-        // The next wire's end is called eth0, too.
+        // Rename the switch port, because the port for the next host will also be called eth0.
         run_ok(&self.switch, &format!("ip link set eth0 down; ip link set eth0 name {name} master br0 up"));
         let number = name.trim_start_matches('n');
         run_ok(&host, &format!("NUMBER={number} ENGINE={} PACKAGE=/site/{PACKAGE}\n{PREPARE}", self.engine));

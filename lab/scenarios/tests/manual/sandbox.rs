@@ -1,4 +1,5 @@
-//! A private view of this machine, in which a page can create the lab `lab` and write below `/etc` and `/run`.
+//! A sandbox of private namespaces, in which the commands of a manual page can create the lab `lab` and write to `/etc` and
+//! `/run`.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -9,7 +10,8 @@ use tartan_scenarios::programs;
 
 /// The working directory of all steps. It has a link to `docs`, for the examples there.
 const WORK: &str = "/run/work";
-/// The first process, which reaps the others. `$1` is the working directory, and `$2` the source directory.
+/// The script of the sandbox's init process, which reaps the other processes. `$1` is the working directory, and `$2` the
+/// source directory.
 const INIT: &str = r#"
 mount -t tmpfs tmpfs /run
 mkdir "$1" /run/etc /run/etc-work
@@ -20,7 +22,7 @@ echo ready
 while :; do sleep 1000 & wait; done
 "#;
 
-/// Namespaces for mounts, processes and the network. Everything in them ends with this value.
+/// Private mount, PID and network namespaces. Dropping this value kills all processes in them.
 pub(crate) struct Sandbox {
     unshare: Child,
     first_process: String,

@@ -1,4 +1,4 @@
-//! A node that others have forgotten comes back. No packet is lost by that, and two pods with one address are named.
+//! Tests of a node that returns after `mesh forget` removed it. No packets are lost, and duplicate pod addresses are reported.
 
 use std::fs;
 use std::time::Duration;
@@ -7,16 +7,18 @@ use tartan_scenarios::{Lab, Place, Probes, Wire, wait_until};
 
 use crate::mesh;
 
-/// A node that has just answered a recount begins none of its own for 30 s, and the machine may be busy.
+/// Timeout for all waits. It is long because a node that has just answered a recount of address blocks starts no recount itself
+/// for 30 s, and the machine may be busy.
 const PATIENCE: Duration = Duration::from_secs(90);
-/// How often a stream between pods sends.
+/// Interval between probe packets.
 const BEAT: Duration = Duration::from_millis(10);
-/// A port of pods that nobody else has.
+/// A pod port that nothing else uses.
 const PORT: u16 = 9000;
-/// Four blocks of five pods. One of them is free, so that n1 soon gets to that of n3.
+/// A pool of four blocks with five pods each. Only one block is free, so n1 soon needs the block of n3.
 const POOLS: &str = "pools=[{cidr: 10.32.0.0/27, blockSize: 29}]";
 
-/// Why n3 does not answer while it is forgotten: its agent is dead, or it runs and reaches nobody.
+/// Faults that make n3 unreachable while it is forgotten: either its agent is killed, or it is partitioned from the other
+/// nodes.
 const DEAD: &[&str] = &["kill n3"];
 const ALONE: &[&str] = &["partition n1 n3", "partition n2 n3"];
 
@@ -28,7 +30,7 @@ fn start(more: &[&str]) -> Lab {
 }
 
 #[test]
-#[ignore = "half a minute, and CI has one of each kind: cargo xtask soak"]
+#[ignore = "takes 30 s, and CI runs a similar test: cargo xtask soak"]
 fn no_path_is_cut_when_a_dead_node_comes_back() {
     come_back(&start(&[]), DEAD);
 }
@@ -44,7 +46,7 @@ fn a_forgotten_node_that_was_dead_tells_nobody_else_what_pods_say() {
 }
 
 #[test]
-#[ignore = "half a minute, and CI has one of each kind: cargo xtask soak"]
+#[ignore = "takes 30 s, and CI runs a similar test: cargo xtask soak"]
 fn a_forgotten_node_that_lived_tells_nobody_else_what_pods_say() {
     come_back_unheard(ALONE);
 }
@@ -76,7 +78,8 @@ fn come_back_unheard(absence: &[&str]) {
     assert!(heard.frames > 1000 && heard.secrets == 0, "{heard:?}");
 }
 
-/// A node is forgotten and comes back. Two pods have one address then: no path is cut, and both nodes name the conflict.
+/// Forgets n3 while the faults in `absence` are active, reuses the address of one of its pods, and lets n3 return. No traffic
+/// may be lost, and both nodes must report the duplicate address.
 fn come_back(lab: &Lab, absence: &[&str]) {
     let change = |verb: &str| {
         for fault in absence {
@@ -86,7 +89,7 @@ fn come_back(lab: &Lab, absence: &[&str]) {
     };
     let others = Probes::between_all(lab, &["p1", "p2"], BEAT);
     change("add");
-    // It answered a moment ago.
+    // Retry, because `mesh forget` refuses a node that answered recently.
     wait_until("n3 is forgotten", PATIENCE, || lab.verb("n1", &["mesh", "forget", "n3"]).code == 0);
     let [taken, calm] = ["p3", "calm"].map(|pod| Place::pod(lab, pod));
     let mut added: Vec<String> = Vec::new();
@@ -102,13 +105,13 @@ fn come_back(lab: &Lab, absence: &[&str]) {
     change("rm");
 
     let far = ["p1", "p2"].map(|pod| Place::pod(lab, pod));
-    wait_until("n3 is reached again", PATIENCE, || {
+    wait_until("n3 is reachable again", PATIENCE, || {
         far.iter().all(|far| far.reaches(&calm, PORT) && calm.reaches(far, PORT))
     });
     let streams = Probes::between_all(lab, &["p1", "p2", "calm"], BEAT);
     let new = format!("default/{} on n1", added.last().unwrap());
     for node in ["n1", "n3"] {
-        wait_until(&format!("{node} names both pods"), PATIENCE, || {
+        wait_until(&format!("{node} reports both pods"), PATIENCE, || {
             let conflict = conflict(lab, node);
             conflict.contains("default/p3 on n3") && conflict.contains(&new)
         });
@@ -118,12 +121,12 @@ fn come_back(lab: &Lab, absence: &[&str]) {
     for pod in &added {
         lab.lab(&["pod", "rm", pod]).ok();
     }
-    // Only then n3 finds a free block again.
+    // n3 can get a free block only after these pods are removed.
     wait_until("all nodes are healthy", PATIENCE, || {
         ["n1", "n2", "n3"].iter().all(|node| lab.verb(node, &["status"]).code == 0)
     });
-    // That is no matter of health, and n3 may hear of it later.
-    wait_until("no node names a conflict", PATIENCE, || {
+    // An address conflict does not affect health, and n3 may learn later that it is resolved.
+    wait_until("no node reports a conflict", PATIENCE, || {
         ["n1", "n3"].iter().all(|node| conflict(lab, node).is_empty())
     });
     streams.assert_none_lost(10);
@@ -131,7 +134,7 @@ fn come_back(lab: &Lab, absence: &[&str]) {
     assert!(lab.full_within(PATIENCE).is_some());
 }
 
-/// What a node says about an address that two pods have; empty if there is none.
+/// Returns the node's message about a duplicate pod address, or an empty string if there is none.
 fn conflict(lab: &Lab, node: &str) -> String {
     let status = lab.status(node);
     let conditions = status["conditions"].as_array().unwrap();

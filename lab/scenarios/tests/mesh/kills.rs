@@ -1,4 +1,4 @@
-//! Agents that die while pods come and go.
+//! Tests that kill agents while pods are added and removed.
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -11,22 +11,22 @@ use crate::mesh;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
-/// How often an agent is killed, and the variable by which `cargo xtask soak` has it killed more often.
+/// Default number of agent kills, and the environment variable with which `cargo xtask soak` increases it.
 const KILLS: usize = 20;
 const MORE_KILLS: &str = "TARTAN_MESH_KILLS";
-/// How many pods there are at most beside those that are probed.
+/// Maximum number of pods in addition to the probed pods.
 const GUESTS: usize = 6;
-/// An agent dies within this time after a pod was asked for, in microseconds.
+/// Maximum delay between the start of adding a pod and the kill of the agent, in microseconds.
 const MOMENT: u64 = 50_000;
-/// How often probes send.
+/// Interval between probe packets.
 const BEAT: Duration = Duration::from_millis(10);
 
-/// Blocks of five pods: they are taken and given back all the time.
+/// A pool with only five pods per block, so that blocks are claimed and released frequently.
 const POOLS: &str = "pools=[{cidr: 10.32.0.0/17, blockSize: 29}]";
 
 #[test]
 fn agents_die_and_no_address_is_given_twice() {
-    // The sleeve would die with its agent.
+    // Encryption is off, because the sleeve (the userspace tunnel) stops when its agent is killed.
     let lab = mesh(3, &["--pods", "1", "--set", "encryption=off", "--set", POOLS]);
     assert!(lab.full_within(PATIENCE).is_some(), "all pods reach each other");
     let streams = Probes::between_all(&lab, &["p1", "p2", "p3"], BEAT);
@@ -47,7 +47,7 @@ fn agents_die_and_nobody_else_hears_what_pods_say() {
     assert!(heard.frames > 1000 && heard.secrets == 0, "{heard:?}");
 }
 
-/// Kills one agent after the other while a pod is added there.
+/// Kills the agents in turn, each while a pod is being added on its node.
 fn kill_agents(lab: &Lab, kills: usize) {
     let (mut chance, mut guests) = (Chance::new(1), Vec::new());
     for kill in 0..kills {
@@ -61,7 +61,7 @@ fn kill_agents(lab: &Lab, kills: usize) {
         });
         guests.extend(is_added.then_some(guest));
         lab.wait_until_healthy(&[node]);
-        // One that comes when nobody dies may get an address that the last agent had in hand.
+        // A pod that is added after the restart may get an address that the killed agent was about to assign.
         let next = format!("next{kill}");
         lab.lab(&["pod", "add", &next, "--node", node]).ok();
         guests.push(next);
@@ -72,14 +72,14 @@ fn kill_agents(lab: &Lab, kills: usize) {
     }
 }
 
-/// No two pods have the same address.
+/// Asserts that no two pods have the same address.
 #[track_caller]
 fn assert_all_differ(lab: &Lab) {
     let status = lab.lab(&["status", "-o", "json"]).ok().json();
     let mut known = BTreeSet::new();
     for pod in status["pods"].as_array().unwrap() {
         for address in pod["addresses"].as_array().unwrap() {
-            assert!(known.insert(address.to_string()), "{address} was given twice: {status}");
+            assert!(known.insert(address.to_string()), "{address} was assigned twice: {status}");
         }
     }
 }

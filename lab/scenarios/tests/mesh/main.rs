@@ -1,4 +1,4 @@
-//! Meshes: nodes that share their state without a store, and one Ethernet segment over all of them.
+//! Tests of meshes, in which nodes share state without a central store, and one Ethernet segment spans all nodes.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -20,7 +20,7 @@ mod segment;
 
 use tartan_scenarios::Lab;
 
-/// A lab of so many nodes with the preset `weave`, which the first of them founds.
+/// Starts a mesh of `nodes` nodes with the preset `weave`. The first node creates the mesh.
 #[track_caller]
 pub(crate) fn mesh(nodes: u32, more: &[&str]) -> Lab {
     let nodes = nodes.to_string();

@@ -1,4 +1,4 @@
-//! Pods that go on on another node, with their addresses and connections.
+//! Tests of pods that move to another node and keep their addresses and connections.
 
 use std::time::{Duration, Instant};
 
@@ -9,9 +9,9 @@ use tartan_scenarios::{Outcome, Probe, Wire, figures, wait_until};
 use crate::mesh;
 
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How long after the runtime was told that a pod is on its new node others may not reach it there.
+/// Maximum time for which a pod may be unreachable after its move has completed.
 const FOLLOWED: Duration = Duration::from_secs(1);
-/// How often a probe sends.
+/// Interval between probe packets.
 const BEAT: Duration = Duration::from_millis(10);
 
 #[test]
@@ -37,16 +37,16 @@ fn a_pod_is_followed_in_time_and_its_streams_go_on() {
         };
         let probes: Vec<Probe> = ["p1", "p3"].into_iter().flat_map(probe).collect();
         let mut moved = Vec::new();
-        // To a third node, to that of the client, and home.
+        // Move the server to a third node, then to the client's node, and then back.
         for node in ["n3", "n1", "n2"] {
             let start = Instant::now();
             lab.lab(&["pod", "move", "p2", "--node", node]).ok();
             moved.push((node, Instant::now()));
             assert_eq!((&lab.addresses("default/p2"), &mac()), (&addresses, &first_mac));
-            wait_until("the connections go on", PATIENCE, || streams.iter().all(Stream::lives));
+            wait_until("the connections resume", PATIENCE, || streams.iter().all(Stream::lives));
             let stood = format!("{:.1} s", start.elapsed().as_secs_f64());
             figures::row(&format!("a pod moves to {node}: its connections stand {more:?}"), &stood, "-");
-            // The connections are those of one node only; the other one may follow later.
+            // The connections cover only the client's node. The other node may learn of the move later.
             assert!(lab.full_within(PATIENCE).is_some(), "all pods reach each other");
         }
         let outcomes: Vec<Outcome> = probes.into_iter().map(Probe::finish).collect();

@@ -10,16 +10,16 @@ use tartan_scenarios::{Lab, Wire, figures, wait_until};
 
 use crate::mesh;
 
-/// How long a node may take to join, and traffic to recover.
+/// Maximum time for a node to join, or for traffic to recover.
 const LIMIT: Duration = Duration::from_secs(10);
-/// How long anything else may take.
+/// Timeout for all other waits.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const NODES: [&str; 4] = ["n1", "n2", "n3", "n4"];
 
 #[test]
 fn port_preserving_routers() {
     let lab = homes(&[], &[]);
-    // Both routers let the other's datagrams in once their own node has sent some.
+    // Each router accepts datagrams from the other router once its own node has sent some there.
     wait_until("one node of each home finds a direct path", TIMEOUT, || {
         ["n2", "n3"].iter().any(|node| peer(&lab, "n4", node)["path"] == "sleeve")
     });
@@ -37,7 +37,7 @@ fn random_port_routers() {
     });
     assert_eq!(peer(&lab, "n4", "n2")["via"], "n1");
     let status = lab.verb("n4", &["status"]).stdout;
-    assert!(!status.contains("UDP port"), "no firewall is to blame: {status}");
+    assert!(!status.contains("UDP port"), "the status must not blame a firewall: {status}");
     let table = lab.verb("n4", &["peers"]).ok().stdout;
     assert!(table.contains("behind different NAT routers"), "{table}");
     assert_eq!(lab.verb("n4", &["join"]).ok().stdout, "tartan join gossip://172.30.0.1\n");
@@ -50,7 +50,7 @@ fn random_port_routers() {
     let forecast = lab.verb("n1", &["plan", "--check", "-f", file.to_str().unwrap()]);
     assert!(forecast.code == 1 && forecast.stdout.contains("NAT"), "{forecast:?}");
 
-    // Much more than a datagram holds, from one hidden node to all others.
+    // Send much more data than fits into one datagram, from a node behind NAT to all other nodes.
     let file = lab.file("n4", "policies.yaml");
     fs::write(
         &file,
@@ -68,7 +68,7 @@ fn random_port_routers() {
     }
     assert_full_within_limit(&lab, "an agent behind NAT restarts", Instant::now());
     lab.lab(&["fault", "add", "stop", "n1"]).ok();
-    wait_until("the missing relay is named", TIMEOUT, || {
+    wait_until("the missing relay is reported", TIMEOUT, || {
         lab.verb("n4", &["peers"]).stdout.contains("no relay reaches it")
     });
     lab.lab(&["fault", "rm", "stop", "n1"]).ok();
@@ -78,7 +78,7 @@ fn random_port_routers() {
 #[test]
 fn routers_that_translate_ipv6() {
     let lab = homes(&["--underlay", "ipv6"], &["--random-ports"]);
-    // The public node loses its keys, and cannot call the others.
+    // A restart makes the public node lose its keys, and it cannot initiate connections to the nodes behind NAT.
     for verb in ["add", "rm"] {
         lab.lab(&["fault", verb, "kill", "n1"]).ok();
     }
@@ -128,14 +128,14 @@ fn two_nodes_behind_one_router_with_forwarded_ports() {
          add rule ip home in ip daddr 203.0.113.5 meta l4proto { tcp, udp } th dport 9473-9474 dnat to 172.29.0.4'",
     );
     lab.flush_router("wire");
-    // Without settings, the router's forwarding is found for the node that has the default ports.
+    // Without any configuration, the mesh detects the port forwarding for the node that uses the default ports.
     wait_until("n2 is known to be reachable", TIMEOUT, || {
         lab.verb("n1", &["mesh", "status"]).stdout.contains("203.0.113.5:8474")
     });
     assert!(lab.full_within(TIMEOUT).is_some(), "{}", all_peers(&lab));
     lab.configure("n2", "public_address = \"203.0.113.5\"");
     lab.configure("n4", "public_address = \"203.0.113.5\"\nsleeve_port = 9473\nmesh_port = 9474");
-    wait_until("the others know both", TIMEOUT, || {
+    wait_until("n1 knows the public address of n2 and n4", TIMEOUT, || {
         ["n2", "n4"].iter().all(|node| peer(&lab, "n1", node)["address"] == "203.0.113.5")
     });
     assert!(lab.full_within(TIMEOUT).is_some(), "{}", all_peers(&lab));

@@ -1,6 +1,6 @@
 //! Open vSwitch's kernel module as the fast path of a segment, on the kernels that Debian ships.
 //!
-//! `cargo xtask kernels` fills the cache that the virtual machines are made of; without it this test is skipped.
+//! The virtual machines are built from a cache that `cargo xtask kernels` fills. Without the cache, this test is skipped.
 
 use std::fs;
 use std::thread;
@@ -12,11 +12,11 @@ use tartan_vm::test_on_each_release;
 
 use crate::mesh;
 
-/// What a virtual machine may take of the time that both have.
+/// Time limit for each virtual machine.
 const LIMIT: Duration = Duration::from_secs(1200);
 const PATIENCE: Duration = Duration::from_secs(60);
 const BEAT: Duration = Duration::from_millis(20);
-/// How long no agent runs.
+/// How long both agents stay down.
 const DEAD: Duration = Duration::from_secs(5);
 const PORT: u16 = 9000;
 
@@ -44,15 +44,15 @@ fn inside_a_virtual_machine() {
     policies::add_pods(&lab, &["server@n2", "friend@n1", "foe@n1"]);
     policies::apply(&lab, &policies::only_from("server", &["friend"]));
     let [server, friend, foe] = ["server", "friend", "foe"].map(|pod| Place::pod(&lab, pod));
-    wait_until("the policy holds", PATIENCE, || friend.reaches(&server, PORT) && !foe.reaches(&server, PORT));
-    step("the policy holds");
+    wait_until("the policy is enforced", PATIENCE, || friend.reaches(&server, PORT) && !foe.reaches(&server, PORT));
+    step("the policy is enforced");
 
     let streams = Probes::between_all(&lab, &["p1", "p2"], BEAT);
     for node in ["n1", "n2"] {
         lab.end_agent(node, Signal::SIGKILL);
     }
     thread::sleep(DEAD);
-    assert!(friend.reaches(&server, PORT) && !foe.reaches(&server, PORT), "also without an agent");
+    assert!(friend.reaches(&server, PORT) && !foe.reaches(&server, PORT), "the policy must be enforced without an agent");
     for node in ["n1", "n2"] {
         lab.start_healthy(node);
     }
@@ -61,11 +61,11 @@ fn inside_a_virtual_machine() {
     step("both agents were killed, and nothing was lost");
 
     lab.verb("n1", &["delete", "networkpolicy", "to-server"]).ok();
-    // What somebody else takes away comes back.
+    // The agent restores a link that another process deletes.
     lab.on_node("n1", &["ip", "link", "delete", "tartan.1"]);
     assert!(lab.full_within(PATIENCE).is_some());
 
-    // The network gets the kernel's driver while no agent runs on n2.
+    // Switch the network to the kernel's VXLAN driver while the agent of n2 is down.
     lab.end_agent("n2", Signal::SIGKILL);
     let mut network = lab.ask("n1", &["get", "clusternetwork", "default"])[0].clone();
     network["spec"]["vxlan"]["driver"] = "kernel".into();
@@ -73,11 +73,11 @@ fn inside_a_virtual_machine() {
     fs::write(&file, network.to_string()).unwrap();
     lab.verb("n1", &["apply", "-f", file.to_str().unwrap()]).ok();
     lab.start_healthy("n2");
-    // It goes on with the network of its disk until gossip brings the new one.
-    wait_until("the datapath goes", PATIENCE, || {
+    // n2 uses the network configuration from its disk until gossip delivers the new one.
+    wait_until("the datapath is removed", PATIENCE, || {
         !lab.on_node("n2", &["ip", "-o", "link"]).contains("tartan-dp")
     });
     assert!(lab.full_within(PATIENCE).is_some());
-    step("the datapath of the last agent is gone");
+    step("the previous agent's datapath is removed");
     lab.down();
 }

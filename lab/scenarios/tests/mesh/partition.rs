@@ -1,4 +1,4 @@
-//! Two halves of a mesh that do not reach each other: both go on, and agree as soon as they meet.
+//! Tests of a partitioned mesh: both sides keep working, and converge as soon as the partition ends.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,15 +11,15 @@ use tartan_scenarios::{Lab, Wire, figures, wait_until};
 use crate::mesh;
 
 const NODES: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];
-/// How many of them are on one side.
+/// Number of nodes on the smaller side of the partition.
 const FEWER: usize = 2;
 const APART: Duration = Duration::from_secs(60);
-/// How many pods each node adds in this time.
+/// Number of pods that each node adds during the partition.
 const ROUNDS: u32 = 6;
-/// From the end of the partition until all nodes know the same.
+/// Maximum time from the end of the partition until all nodes have the same state.
 const AGREED: Duration = Duration::from_secs(5);
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Blocks of five pods: every node needs a second one while the others are away.
+/// A pool with five pods per block, so that every node needs a second block during the partition.
 const POOLS: &str = "pools=[{cidr: 10.32.0.0/17, blockSize: 29}]";
 
 #[test]
@@ -53,18 +53,18 @@ fn part(lab: &Lab) {
         }
         thread::sleep((APART * round / ROUNDS).saturating_sub(start.elapsed()));
     }
-    assert_ne!(view(lab, "n1"), view(lab, "n5"), "they do not hear of each other");
+    assert_ne!(view(lab, "n1"), view(lab, "n5"), "the two sides must not exchange state");
     change("rm");
 
     let healed = Instant::now();
     let pods = NODES.len() * (ROUNDS as usize + 1);
-    wait_until("all nodes have one view", PATIENCE, || {
-        // All at once: one after the other takes as long as agreeing does.
+    wait_until("all nodes have the same view", PATIENCE, || {
+        // Query all nodes in parallel. Querying them in sequence would take as long as the convergence itself.
         let views = thread::scope(|scope| {
             let asked = NODES.map(|node| scope.spawn(move || view(lab, node)));
             asked.map(|view| view.join().unwrap())
         });
-        // Each node has a MAC address, too.
+        // The list has one MAC address for each pod and one for each node.
         let is_whole = views[0].macs.as_array().map(Vec::len) == Some(NODES.len() + pods);
         is_whole && views.iter().all(|view| *view == views[0])
     });
@@ -74,16 +74,16 @@ fn part(lab: &Lab) {
     let addresses: Vec<&Value> = rows.iter().flat_map(|pod| pod["addresses"].as_array().unwrap()).collect();
     let different: BTreeSet<String> = addresses.iter().map(ToString::to_string).collect();
     assert_eq!((addresses.len(), different.len()), (pods, pods), "{status}");
-    assert!(lab.full_within(PATIENCE).is_some(), "every pod reaches every one");
+    assert!(lab.full_within(PATIENCE).is_some(), "all pods reach each other");
     let is_told = |node: &&str| {
         let status = lab.status(node);
         let conditions = status["conditions"].as_array().unwrap();
         conditions.iter().any(|condition| condition["code"] == "ObjectOverwritten")
     };
-    assert!(NODES.iter().any(is_told), "one of the two namespaces was given up, and people hear of it");
+    assert!(NODES.iter().any(is_told), "a node must report the overwritten namespace");
 }
 
-/// Writes a namespace by a node's agent.
+/// Applies the namespace `shop` with the label `team` through the agent of `node`.
 fn write(lab: &Lab, node: &str, team: &str) {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("namespace.yaml");
@@ -92,10 +92,10 @@ fn write(lab: &Lab, node: &str, team: &str) {
     lab.verb(node, &["apply", "-f", file.to_str().unwrap()]).ok();
 }
 
-/// What a node knows of the others.
+/// One node's view of the shared mesh state.
 #[derive(Debug, PartialEq)]
 struct View {
-    /// The members, each with its state.
+    /// The name and state of each member.
     members: Vec<(Value, Value)>,
     macs: Value,
     namespace: Value,

@@ -1,4 +1,4 @@
-//! Policy in a segment: nobody has to switch it on, and it holds although no router is between the pods.
+//! Tests that policy is on by default in an Ethernet segment, and is enforced although no router is between the pods.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use tartan_scenarios::{Place, policies, wait_until};
 use crate::mesh;
 
 const PATIENCE: Duration = Duration::from_secs(30);
-/// A port of pods that nobody else has.
+/// A pod port that nothing else uses.
 const PORT: u16 = 9000;
 
 #[test]
@@ -28,7 +28,7 @@ fn policies_hold_in_both_families_on_a_node_and_between_nodes() {
     wait_until("only friends reach the server", PATIENCE, || all_reach(&friends));
 }
 
-/// In how many families a pod reaches another one.
+/// Returns the number of address families in which one pod reaches another.
 fn families(from: &[Place], to: &[Place]) -> usize {
     from.iter().zip(to).filter(|(from, to)| from.reaches(to, PORT)).count()
 }

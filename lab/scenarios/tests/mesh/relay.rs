@@ -1,6 +1,6 @@
-//! Nodes that do not reach each other, and others that pass packets on.
+//! Tests in which two nodes cannot reach each other directly, and another node relays their packets.
 //!
-//! These tests run beside no others, so they assert what is promised. A query changes an agent's probes, so they query no
+//! These tests run alone, so they can assert the documented time limits. A query changes an agent's probes, so they query no
 //! agent between a fault and the moment at which packets show the new path. Looking up an address is such a query, too.
 
 use std::env;
@@ -11,21 +11,22 @@ use tartan_scenarios::{Capture, Lab, Place, Probe, Wire, figures, wait_until};
 
 use crate::mesh;
 
-/// How long a change may take that nothing is measured of.
+/// Timeout for waits whose duration is not measured.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How long packets may be lost until others relay them, and how long they may be relayed when that is needed no more.
+/// Maximum time until a relay carries the packets, and until the direct path is used again after it recovers.
 const RELAYED: Duration = Duration::from_secs(3);
 const STRAIGHT: Duration = Duration::from_secs(10);
-/// How often a probe sends.
+/// Interval between probe packets.
 const BEAT: Duration = Duration::from_millis(10);
 /// The port for single datagrams.
 const PORT: u16 = 9000;
-/// The size of marker datagrams in bytes, and the most that tunnel headers add. No other traffic of the pods has this size.
+/// The size of marker datagrams in bytes, and the maximum overhead of tunnel headers. No other pod traffic has this size.
 const MARKER: usize = 650;
 const MAX_OVERHEAD: usize = 250;
-/// Packets of the markers' size that prove a path. A search for the path's MTU may send a few, too.
+/// Number of marker-sized packets that prove that a path is in use. Path MTU discovery may also send a few of this size.
 const MIN_MARKERS: usize = 20;
-/// The variable by which `cargo xtask soak` has all tests tried with each encryption. In CI every test has one.
+/// Environment variable with which `cargo xtask soak` runs every test with each encryption mode. In CI, each test uses one
+/// mode.
 const EACH_ENCRYPTION: &str = "TARTAN_EACH_ENCRYPTION";
 
 #[test]
@@ -71,12 +72,12 @@ fn the_direct_way_returns_without_a_loss() {
         let streams = probes(lab, ["p1", "p3"]);
         cut(lab, "rm", ["n1", "n3"]);
         let start = Instant::now();
-        wait_until("packets go straight again", PATIENCE, || {
+        wait_until("packets use the direct path again", PATIENCE, || {
             p1.send(&p3, PORT, 1, MARKER);
             p3.send(&p1, PORT, 1, MARKER);
             captures.iter().all(|capture| capture.text().lines().count() >= MIN_MARKERS)
         });
-        wait_until("both agents report that", PATIENCE, || {
+        wait_until("both agents report the direct path", PATIENCE, || {
             [["n1", "n3"], ["n3", "n1"]].iter().all(|[node, of]| peer(lab, node, of)["path"] != "relay")
         });
         let took = start.elapsed();
@@ -90,7 +91,8 @@ fn the_direct_way_returns_without_a_loss() {
     });
 }
 
-/// Tries something in a mesh that encrypts where it can, or in one that has to: nobody on the wire may read anything there.
+/// Runs `holds` in a mesh with the encryption mode `usual`, or with both modes if `EACH_ENCRYPTION` is set. With `required`,
+/// also asserts that no plaintext appears on the wire.
 fn with_encryption(usual: &str, nodes: u32, holds: impl Fn(&Lab)) {
     let is_each = env::var_os(EACH_ENCRYPTION).is_some();
     for encryption in ["preferred", "required"].into_iter().filter(|one| is_each || *one == usual) {
@@ -108,13 +110,13 @@ fn cut(lab: &Lab, verb: &str, [one, other]: [&str; 2]) {
     lab.lab(&["fault", verb, "partition", one, other]).ok();
 }
 
-/// What an agent shows of a peer.
+/// Returns the row for the peer `of` in the output of `tartan peers` on `node`.
 fn peer(lab: &Lab, node: &str, of: &str) -> Value {
     let peers = lab.ask(node, &["peers"]);
     peers.as_array().unwrap().iter().find(|row| row["node"] == of).expect("the peer").clone()
 }
 
-/// Captures the packets of the markers' size that arrive from a node without a relay. Port 8474 is the mesh's.
+/// Captures the marker-sized packets that arrive directly from a node, without a relay. Ignores the mesh port, 8474.
 fn capture_markers(lab: &Lab, [from, to]: [&str; 2]) -> Capture {
     let (source, largest) = (Place::node(lab, from).address, MARKER + MAX_OVERHEAD);
     let filter = format!("src host {source} and greater {MARKER} and less {largest} and not port 8474");
@@ -125,12 +127,12 @@ fn capture_markers(lab: &Lab, [from, to]: [&str; 2]) -> Capture {
 #[track_caller]
 fn wait_for_relay(lab: &Lab, [one, other]: [&str; 2]) {
     assert!(lab.full_within(PATIENCE).is_some(), "no relay carries packets between {one} and {other}");
-    wait_until(&format!("others relay between {one} and {other}"), PATIENCE, || {
+    wait_until(&format!("another node relays between {one} and {other}"), PATIENCE, || {
         [peer(lab, one, other), peer(lab, other, one)].iter().all(|peer| peer["path"] == "relay")
     });
 }
 
-/// Datagrams between two pods in each family, both ways.
+/// Starts UDP probes between two pods, in both directions and each address family.
 fn probes(lab: &Lab, [one, other]: [&str; 2]) -> Vec<Probe> {
     let start = |(from, to): (&str, &str)| -> Vec<Probe> {
         let netns = lab.netns(&format!("default_{from}"));
@@ -140,7 +142,7 @@ fn probes(lab: &Lab, [one, other]: [&str; 2]) -> Vec<Probe> {
     [(one, other), (other, one)].into_iter().flat_map(start).collect()
 }
 
-/// The longest time for which one of them got no answer.
+/// Stops the probes, and returns the longest time for which any of them got no reply.
 fn longest_gap(probes: Vec<Probe>) -> Duration {
     probes.into_iter().map(|probe| probe.finish().longest_gap(BEAT)).max().unwrap()
 }

@@ -1,4 +1,4 @@
-//! Members that are cloned, start with a full disk, get send errors, or run without the machine's privileges.
+//! Tests of mesh members that are cloned, start with a full disk, get send errors, or run in an unprivileged container.
 
 use std::fs;
 use std::io::{self, Write};
@@ -26,7 +26,7 @@ fn a_clone_gets_a_new_id_and_the_original_keeps_its_blocks() {
     lab.lab(&["pod", "add", "p3", "--node", "n3"]).ok();
     assert!(lab.full_within(TIMEOUT).is_some());
 
-    // With the original's name, too, it is refused until it is renamed.
+    // A clone that also has the original's name is refused until it is renamed.
     lab.lab(&["pod", "rm", "p3"]).ok();
     make_clone(&lab);
     let config = lab.file("n3", "tartand.toml");
@@ -40,7 +40,7 @@ fn a_clone_gets_a_new_id_and_the_original_keeps_its_blocks() {
     lab.assert_full(2, &[]);
 }
 
-/// Gives `n3` the disk of `n2`, as if the two machines differed in only one of their ids.
+/// Copies the state of `n2` to `n3`, as if the two machines differed in only one of their IDs.
 fn make_clone(lab: &Lab) {
     lab.verb("n3", &["node", "leave"]).ok();
     lab.end_agent("n3", Signal::SIGTERM);

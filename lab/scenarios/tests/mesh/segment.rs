@@ -1,4 +1,4 @@
-//! One Ethernet segment over all nodes.
+//! Tests of one Ethernet segment that spans all nodes.
 
 use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -9,20 +9,20 @@ use tartan_scenarios::{Capture, Lab, Place, SECRET, Wire, figures, inside, wait_
 
 use crate::mesh;
 
-/// How long a new bridge sends what is for a group to everybody (`br_multicast_querier_exists`).
+/// How long a new bridge floods multicast to all ports (`br_multicast_querier_exists`).
 const UNSORTED: Duration = Duration::from_secs(12);
-/// How long a bridge may not know a member of a group whose first report it has missed: at first it asks again every 5 s, and
-/// members take up to 10 s to answer. The rest is for busy machines.
+/// Maximum time for a bridge to learn a multicast member whose first report it missed. A new bridge repeats its query every 5
+/// s, and members take up to 10 s to answer. The rest is a margin for busy machines.
 const ASKED_AGAIN: Duration = Duration::from_secs(45);
-/// How long a change may take that nothing is measured of.
+/// Timeout for waits whose duration is not measured.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How long nothing may come until all has come.
+/// If no datagram arrives for this long, the receiver assumes that no more will come.
 const SILENCE: Duration = Duration::from_millis(300);
 const PORT: u16 = 4747;
-/// Of addresses that everybody may use within a site (RFC 2365).
+/// A multicast group from the administratively scoped range (RFC 2365).
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 255, 47, 47);
 const DATAGRAMS: u8 = 20;
-/// From the command until all pods reach each other.
+/// Maximum time from starting the lab until all pods reach each other.
 const UP: Duration = Duration::from_secs(10);
 
 #[test]
@@ -38,7 +38,7 @@ fn five_nodes_are_one_segment_in_time() {
         lab.assert_full(5, &["--family", "ipv6"]);
         for address in lab.addresses("default/p2") {
             let address = address.to_string();
-            // Any router on the way would drop it.
+            // A TTL of 1 proves that there is no router on the path.
             lab.in_pod("p1", &["ping", "-c", "1", "-W", "2", "-t", "1", &address]);
             lab.on_node("n1", &["ping", "-c", "1", "-W", "2", &address]);
         }
@@ -76,9 +76,9 @@ fn a_broadcast_reaches_every_pod_once() {
         let wire = Wire::listen(&lab, 3);
         assert_each_hears_once(&lab, &ears, &deaf, sorted);
         if encryption == "off" {
-            // Some nodes get their copy by VXLAN then, and some by the sleeve.
+            // With VXLAN blocked between two nodes, some nodes get their copy through VXLAN, and others through the sleeve.
             lab.lab(&["fault", "add", "block-udp", "8472", "n1", "n2"]).ok();
-            // A query changes an agent's probes, so packets must pass before the first one.
+            // Querying an agent changes its probes, so wait for packets to pass before the first query.
             assert!(lab.full_within(PATIENCE).is_some(), "all pods reach each other again");
             wait_until("n1 and n2 use the sleeve", PATIENCE, || {
                 let is_in_use = |node: &str, peer: &str| {
@@ -107,7 +107,7 @@ fn a_pod_resolves_its_node_although_the_bridge_has_missed_the_nodes_report() {
     lab.in_pod("p1", &["ping", "-c", "1", "-W", "0.9", block.split('/').next().unwrap()]);
 }
 
-/// A pod that hears what is sent to everybody, or to a group.
+/// A socket in a pod that receives broadcasts and the multicast group `GROUP`.
 struct Ear {
     pod: &'static str,
     socket: UdpSocket,
@@ -124,7 +124,7 @@ impl Ear {
         Ear { pod, socket: inside(&lab.netns(&format!("default_{pod}")), listen).unwrap() }
     }
 
-    /// The numbers that came since the last call, once there are so many and no more come.
+    /// Returns the sorted numbers received since the last call. Waits until at least `least` have arrived and no more follow.
     fn heard(&self, least: usize) -> Vec<u8> {
         let end = Instant::now() + PATIENCE;
         let mut number = [0];
@@ -140,9 +140,10 @@ impl Ear {
     }
 }
 
-/// A pod that is in no group.
+/// A pod that has not joined the multicast group.
 struct Deaf {
-    /// What arrives there for the group. None if the kernel sends that to every pod (CONFIG_BRIDGE_IGMP_SNOOPING).
+    /// Capture of the group's packets that reach the pod. `None` if the kernel floods them to all pods because it lacks
+    /// CONFIG_BRIDGE_IGMP_SNOOPING.
     capture: Option<Capture>,
 }
 
@@ -156,13 +157,14 @@ impl Deaf {
         Deaf { capture: bridge.contains("mcast_querier ").then(listen) }
     }
 
-    /// How much has arrived.
+    /// Returns the length of the capture's output, which grows with each packet.
     fn heard(&self) -> usize {
         self.capture.as_ref().map_or(0, |capture| capture.text().len())
     }
 }
 
-/// Pod `p1` tells everybody some numbers, and then a group. Until then its bridges may not sort out who is in it.
+/// Asserts that each receiver gets each broadcast and multicast from `p1` exactly once. Multicast is sent only after the time
+/// `sorted`, because the bridges may flood it until then.
 #[track_caller]
 fn assert_each_hears_once(lab: &Lab, ears: &[Ear], deaf: &Deaf, sorted: Instant) {
     let mouth = open_mouth(lab);
@@ -170,8 +172,8 @@ fn assert_each_hears_once(lab: &Lab, ears: &[Ear], deaf: &Deaf, sorted: Instant)
         if to == GROUP {
             thread::sleep(sorted.saturating_duration_since(Instant::now()));
         }
-        // The bridges first learn who is in the group.
-        wait_until("every pod that should hear it does, and no other", ASKED_AGAIN, || {
+        // Wait until the bridges have learned the group's members.
+        wait_until("only the intended pods receive the datagram", ASKED_AGAIN, || {
             let before = deaf.heard();
             tell(&mouth, to, 0);
             let hearing = ears.iter().filter(|ear| !ear.heard(0).is_empty()).count();
@@ -179,11 +181,11 @@ fn assert_each_hears_once(lab: &Lab, ears: &[Ear], deaf: &Deaf, sorted: Instant)
         });
         let before = deaf.heard();
         assert_told_once(&mouth, to, ears);
-        assert_eq!(deaf.heard(), before, "a pod that is in no group hears what is for {to}");
+        assert_eq!(deaf.heard(), before, "a pod outside the group received packets for {to}");
     }
 }
 
-/// Opens the socket by which pod `p1` speaks.
+/// Opens the socket from which pod `p1` sends.
 fn open_mouth(lab: &Lab) -> UdpSocket {
     let mouth = inside(&lab.netns("default_p1"), || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))).unwrap();
     mouth.set_broadcast(true).unwrap();
@@ -196,12 +198,12 @@ fn tell(mouth: &UdpSocket, to: Ipv4Addr, number: u8) {
     assert_eq!(mouth.send_to(&message, (to, PORT)).unwrap(), message.len());
 }
 
-/// Sends some numbers, of which each ear must hear each once.
+/// Sends numbered datagrams, and asserts that each receiver gets each of them exactly once.
 #[track_caller]
 fn assert_told_once(mouth: &UdpSocket, to: Ipv4Addr, ears: &[Ear]) {
     let all: Vec<u8> = (1..=DATAGRAMS).collect();
     all.iter().for_each(|number| tell(mouth, to, *number));
     for ear in ears {
-        assert_eq!(ear.heard(all.len()), all, "{} hears what is for {to}", ear.pod);
+        assert_eq!(ear.heard(all.len()), all, "datagrams that {} received for {to}", ear.pod);
     }
 }

@@ -1,6 +1,6 @@
-//! The Debian package on machines that have never seen Tartan, and every step of "getting started".
+//! Tests of the Debian package on fresh machines, including every step of `docs/getting-started.md`.
 //!
-//! `cargo xtask kernels` fills the cache that the machines are made of; without it these tests are skipped.
+//! The machines are built from a cache that `cargo xtask kernels` fills. Without the cache, these tests are skipped.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -23,19 +23,19 @@ use tartan_scenarios::{IN_ANOTHER_ROOT, lock, programs, release_0_1_0};
 use tartan_vm::{Cache, Guest, Machine, Release};
 
 const SYSTEMD: &str = include_str!("systemd.sh");
-/// The steps in a virtual machine, and the time after which each counts as hung. The machine is emulated, so it slows
-/// down with the host's load.
+/// The steps that run in a virtual machine, each with its timeout. The machine is emulated, so it slows down with the host's
+/// load.
 const STEPS: [(&str, Duration); 2] =
     [("install", Duration::from_secs(300)), ("after_reboot", Duration::from_secs(160))];
 
-/// The steps of "getting started" on one machine, by their headings.
+/// Headings of the single-machine steps in `docs/getting-started.md`.
 const INSTALL: &str = "1. Install";
 const NETWORK: &str = "2. Create the network";
 const CONTAINERS: &str = "3. Run containers";
 /// This step needs podman 5, so only the test `manual` runs it.
 const TEST: &str = "4. Test the network";
 
-/// What differs here from the page: there is no archive of packages, nobody starts services, and no registry has images.
+/// Replacements for commands on the page. The test machines have no package repository, service manager or image registry.
 const BUILD: (&str, &str) = ("cargo xtask dist", ":");
 const AGENT: (&str, &str) = (
     "apt-get install --no-install-recommends ./target/dist/tartan_*.deb podman nftables",
@@ -43,7 +43,7 @@ const AGENT: (&str, &str) = (
 );
 const IMAGE: (&str, &str) = ("busybox httpd -f -h /etc", "--rootfs /image httpd -f");
 
-/// podman within containers, as docs/guides/podman.md says.
+/// Script that configures podman to run inside a container, as described in docs/guides/podman.md.
 const PODMAN: &str = "\
 printf '[engine]\\ncgroup_manager = \"cgroupfs\"\\nevents_logger = \"none\"\\n[containers]\\ncgroups = \"disabled\"\\n\
 default_ulimits = [\"nofile=1024:1024\", \"nproc=1024:1024\"]\\n' >/etc/containers/containers.conf
@@ -51,18 +51,18 @@ printf '[storage]\\ndriver = \"vfs\"\\ngraphroot = \"/var/lib/containers/storage
   >/etc/containers/storage.conf
 ";
 
-/// The cache, if it has what these tests need.
+/// Returns the cache, or `None` if it lacks a Debian release that these tests need.
 fn cache() -> Option<Cache> {
     let cache = Cache::of_user().unwrap();
     let missing = Release::ALL.into_iter().find(|release| !cache.has(*release));
     if let Some(release) = missing {
-        println!("SKIPPED: nothing of Debian {release} in ~/.cache/tartan-vm: cargo xtask kernels");
+        println!("SKIPPED: Debian {release} is not in ~/.cache/tartan-vm: run cargo xtask kernels");
         return None;
     }
     Some(cache)
 }
 
-/// A machine with the package, not installed, and a root file system for containers.
+/// A machine that has the package file (not yet installed) and a root file system for containers.
 struct Bare(Machine);
 
 impl Bare {
@@ -92,8 +92,9 @@ impl Bare {
         fs::read_to_string(self.0.path("/root/nohup.out")).unwrap_or_default()
     }
 
-    /// Everything that the package or the agent may leave behind. Runtimes have files and rules of their own; the folder of their
-    /// configuration stays, because containerd does not notice when it is created again.
+    /// Lists the files, tables, links, rules and sysctls that the package or the agent could leave behind. The runtimes' own
+    /// files and rules are ignored. The CNI configuration directory may remain, because containerd does not notice when it is
+    /// recreated.
     fn traces(&self) -> BTreeSet<String> {
         let text = self.run(
             "find / -xdev \\( -path /proc -o -path /sys -o -path /dev -o -path /image -o -path /root -o -path /tmp \
@@ -108,7 +109,7 @@ impl Bare {
         text.lines().map(str::to_owned).collect()
     }
 
-    /// Asserts that nothing was left, and nothing is missing.
+    /// Asserts that the machine's state equals `before`, with nothing left over and nothing missing.
     #[track_caller]
     fn assert_as(&self, before: &BTreeSet<String>) {
         let now = self.traces();
@@ -116,7 +117,7 @@ impl Bare {
         assert!(differences.is_empty(), "{differences:#?}");
     }
 
-    /// The address of a container.
+    /// Returns the first address of the container `name`.
     #[track_caller]
     fn address_of(&self, name: &str) -> String {
         let rows: Value = serde_json::from_str(&self.run("tartan endpoints -o json")).unwrap();
@@ -134,7 +135,7 @@ fn page() -> impl Iterator<Item = Block> {
         .filter(|block| block.language != "text" && block.section != TEST)
 }
 
-/// Runs the commands of these steps, with what is `replaced` in them.
+/// Runs the page's commands under the headings `steps`, after applying the text replacements in `replaced`.
 #[track_caller]
 fn get_started(machine: &Bare, steps: &[&str], replaced: &[(&str, &str)]) {
     let mut left: Vec<&(&str, &str)> = replaced.iter().collect();
@@ -148,7 +149,7 @@ fn get_started(machine: &Bare, steps: &[&str], replaced: &[(&str, &str)]) {
             machine.run(&line);
         }
     }
-    assert!(left.is_empty(), "the page does not say these any more: {left:?}");
+    assert!(left.is_empty(), "the page no longer has these commands: {left:?}");
 }
 
 #[test]
@@ -166,12 +167,12 @@ fn podman_on_debian_12() {
     let page = machine.run(&format!("podman exec db wget -qO- http://{}", machine.address_of("web")));
     assert_eq!(page, "n1\n");
     machine.run("tartan status && podman rm -f -t 0 web db && dpkg --purge tartan");
-    // The page has people write this file themselves.
+    // The page tells users to create this file, so the package does not remove it.
     machine.run("cd /etc/containers; rm containers.conf.d/tartan.conf; rmdir containers.conf.d");
     machine.assert_as(&before);
 }
 
-/// Without an uplink, as on a laptop.
+/// The machine has no uplink, like an offline laptop.
 #[test]
 fn containerd_on_debian_13() {
     let Some(cache) = cache() else { return };
@@ -205,13 +206,13 @@ fn containerd_on_debian_13() {
     machine.assert_as(&before);
 }
 
-/// dpkg gives postinst the same words for both.
+/// dpkg passes the same arguments to postinst for an upgrade and for an installation after a removal.
 #[test]
 fn an_upgrade_leaves_a_stopped_agent_alone_and_an_installation_after_a_removal_starts_it() {
     let Some(cache) = cache() else { return };
     let _lock = lock();
     let machine = Bare::start(&cache, Release::Bookworm, "n1", pack(&programs()).path());
-    // There is no service manager: a script writes down what it would be asked.
+    // There is no service manager, so a script records the command that it would receive.
     machine.run(
         "mkdir -p /run/systemd/system
          printf '#!/bin/sh\\necho \"$*\" >/root/asked\\n' >/usr/local/bin/deb-systemd-invoke
@@ -227,7 +228,7 @@ fn an_upgrade_leaves_a_stopped_agent_alone_and_an_installation_after_a_removal_s
     machine.run(&format!("grep -x '# ours' {settings}"));
 }
 
-/// As on a node of Kubernetes, whose agent has a root folder of its own, and the node's `/run` and `/var/lib`.
+/// Simulates a Kubernetes node, where the agent has its own root file system but shares the node's `/run` and `/var/lib`.
 #[test]
 fn the_agent_of_a_container_outlives_the_package() {
     let Some(cache) = cache() else { return };
@@ -248,7 +249,7 @@ fn the_agent_of_a_container_outlives_the_package() {
     );
 }
 
-/// It upgrades a package with the programs of release 0.1.0.
+/// Includes an upgrade from a package that contains the programs of release 0.1.0.
 #[test]
 fn the_service_works_under_systemd() {
     let Some(cache) = cache() else { return };

@@ -1,4 +1,5 @@
-//! "More machines": one that runs containers already and two new ones share an etcd, as the page says it.
+//! Tests the section "More machines" of `docs/getting-started.md`: a machine with running containers and two new machines share
+//! an etcd.
 
 use std::fs;
 use std::time::Duration;
@@ -11,11 +12,11 @@ use tartan_vm::{Cache, Machine, Release};
 
 use super::{AGENT, BUILD, Bare, CONTAINERS, IMAGE, INSTALL, NETWORK, PODMAN, cache, get_started, page};
 
-/// The section with further machines, which follows the steps on one.
+/// Heading of the section that follows the single-machine steps.
 const MORE: &str = "More machines";
-/// From Debian's package `etcd-server`, as on the page.
+/// The etcd binary from Debian's package `etcd-server`, which the page also uses.
 const ETCD: &str = "/usr/bin/etcd";
-/// How long etcd may take to start, and machines to find each other.
+/// Timeout for etcd to start, and for the machines to find each other.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 #[test]
@@ -26,7 +27,7 @@ fn three_machines_share_an_etcd() {
     steps.dedup();
     assert_eq!(steps, [INSTALL, NETWORK, CONTAINERS, MORE], "these tests run every step of the page");
     let blocks: Vec<Block> = page().filter(|block| block.section == MORE).collect();
-    let [settings, first, look] = blocks.as_slice() else { panic!("other steps than before: {blocks:#?}") };
+    let [settings, first, look] = blocks.as_slice() else { panic!("the page's steps have changed: {blocks:#?}") };
 
     let package = pack(&programs());
     let machines =
@@ -40,7 +41,7 @@ fn three_machines_share_an_etcd() {
 
     start_etcd(n1, &settings.text);
     let shown: Vec<String> = first.text.lines().map(|line| n1.run(line)).collect();
-    let join = shown.last().expect("the command for the others");
+    let join = shown.last().expect("the join command");
     for machine in [n2, n3] {
         machine.run(join);
     }
@@ -61,8 +62,8 @@ fn three_machines_share_an_etcd() {
     }
 }
 
-/// Joins machines by a switch, which is a machine, too: their wires last as long as it does. Each gets an address and a default
-/// route, and what podman needs beside other machines on one kernel.
+/// Connects the machines to a switch, and returns the switch. The links exist until it is dropped. Each machine gets an
+/// address, a default route, and the settings that podman needs when several machines share one kernel.
 fn connect(cache: &Cache, machines: &[Bare]) -> Bare {
     let switch = Bare(Machine::start(cache, Release::Bookworm, "switch").unwrap());
     switch.0.switch(machines.iter().map(|machine| &machine.0)).unwrap();
@@ -77,7 +78,7 @@ fn connect(cache: &Cache, machines: &[Bare]) -> Bare {
     switch
 }
 
-/// Starts etcd with the settings of its service.
+/// Starts etcd with `settings` as the environment file of its service.
 fn start_etcd(machine: &Bare, settings: &str) {
     fs::copy(ETCD, machine.0.path("/usr/local/bin/etcd")).unwrap();
     fs::write(machine.0.path("/etc/default/etcd"), settings).unwrap();
@@ -86,7 +87,7 @@ fn start_etcd(machine: &Bare, settings: &str) {
     wait_until("etcd answers", PATIENCE, || machine.0.run(health).unwrap().status.success());
 }
 
-/// What `tartan status` says, also of a node that is not healthy.
+/// Returns the output of `tartan status`, even if the node is unhealthy.
 fn status(machine: &Bare) -> Value {
     let output = machine.0.run("tartan status -o json").unwrap();
     serde_json::from_slice(&output.stdout).unwrap_or_default()

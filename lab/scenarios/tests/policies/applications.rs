@@ -1,4 +1,4 @@
-//! A cluster in which each application has a policy of its own, so that there are as many identities as applications.
+//! Benchmarks of a cluster in which each application has its own policy, so that there are as many identities as applications.
 
 use std::os::fd::AsFd;
 use std::thread;
@@ -25,14 +25,14 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 type Entry = (String, Option<Vec<u8>>);
 
-/// A node among peers that exist only in the store.
+/// One real node, with simulated peers that exist only in the store.
 struct Cluster {
     lab: Lab,
     containers: Vec<Container>,
 }
 
 impl Cluster {
-    /// Pod number `n` on the peers belongs to application `n % applications`.
+    /// Starts the cluster. Remote pod number `n` belongs to application `n % applications`.
     fn new(peers: usize, pods: usize, applications: usize) -> Cluster {
         let options = "--nodes 1 --pods 0 --family dual --preset canal --set";
         let lab = Lab::beside(
@@ -53,7 +53,7 @@ impl Cluster {
         cluster
     }
 
-    /// Adds pods with a policy each, for both directions.
+    /// Adds local pods, each with its own ingress and egress policy.
     fn add_local_pods(&mut self, numbers: std::ops::Range<usize>) {
         let of_pod = |n: usize| {
             let (peers, ports) = ([selector(&format!("a{n}"))], json!([{"port": 80}]));
@@ -157,7 +157,7 @@ pub(crate) fn loading() {
     println!("BENCH-END");
 }
 
-/// Compares a small and a large cluster, which take turns.
+/// Compares latencies in a small and a large cluster, measuring them alternately.
 pub(crate) fn cluster_size() {
     const TURNS: usize = 100;
     const APPLICATIONS: usize = 100;

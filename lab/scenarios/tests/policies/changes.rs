@@ -1,4 +1,4 @@
-//! From a policy that is applied to packets that see it, beside much that it does not concern.
+//! Measures the time from applying a policy until it affects packets, on a node with many unrelated policies.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -13,17 +13,17 @@ use crate::state::State;
 use crate::times;
 
 const APPLIES: usize = 100;
-/// Between two datagrams: about 10,000 a second.
+/// Pause between datagrams, which results in about 10,000 datagrams per second.
 const BEAT: Duration = Duration::from_micros(50);
-/// No datagram for so long: they are denied.
+/// If no datagram arrives for this long, the flow counts as denied.
 const SILENCE: Duration = Duration::from_millis(100);
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Datagrams from a pod to another, and when the last came.
+/// A continuous stream of datagrams between two pods, which records when the last one arrived.
 struct Rain {
     begin: Instant,
     stop: Arc<AtomicBool>,
-    /// In microseconds after the beginning.
+    /// Arrival time of the last datagram, in microseconds since `begin`.
     last: Arc<AtomicU64>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -39,7 +39,7 @@ impl Rain {
         let (sends, receives, heard) = (stop.clone(), stop.clone(), last.clone());
         let sending = thread::spawn(move || {
             while !sends.load(Ordering::Relaxed) {
-                // What is refused on the way does not arrive.
+                // Ignore send errors: a denied datagram simply does not arrive.
                 let _ = sender.send_to(b"x", at);
                 thread::sleep(BEAT);
             }
@@ -58,10 +58,11 @@ impl Rain {
         self.begin + Duration::from_micros(self.last.load(Ordering::Relaxed))
     }
 
-    /// When the last one came before they stopped coming, or the first after a time.
+    /// Waits for a policy change to take effect. If `denied`, returns the arrival time of the last datagram. Otherwise, returns
+    /// that of the first datagram since `after`.
     fn turned(&self, denied: bool, after: Instant) -> Instant {
         match denied {
-            true => wait_until("no datagram", PATIENCE, || self.last().elapsed() > SILENCE),
+            true => wait_until("datagrams stop", PATIENCE, || self.last().elapsed() > SILENCE),
             false => {
                 while self.last() < after {
                     assert!(after.elapsed() < PATIENCE, "no datagram");
@@ -97,7 +98,7 @@ pub(crate) fn seen_by_packets(state: &State) {
     let mut seen = [Vec::new(), Vec::new()];
     let applies = times(APPLIES);
     for number in 0..applies {
-        // It rests between two.
+        // Let the agent become idle between changes.
         thread::sleep(SILENCE);
         let denied = number % 2 == 0;
         let start = Instant::now();

@@ -1,4 +1,4 @@
-//! Thousands of slow flows, while unrelated pods come and go.
+//! Benchmark of thousands of slow flows while unrelated pods are added and removed.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -84,7 +84,7 @@ fn open(lab: &Lab) -> Vec<[TcpStream; 2]> {
     inside(&lab.netns("default_client"), || (0..FLOWS).map(connect).collect())
 }
 
-/// Spreads the round trips evenly, and returns this thread's CPU time, which includes forwarding on both nodes.
+/// Sends round trips at an even rate, and returns this thread's CPU time, which includes forwarding on both nodes.
 #[expect(clippy::disallowed_methods, reason = "this clock does not jump")]
 fn run(flows: &[[TcpStream; 2]], periods: u32) -> Duration {
     let cpu = || Duration::from(clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).unwrap());

@@ -1,4 +1,4 @@
-//! Deny on connections that live: when their last packet comes through.
+//! Measures how long established connections keep passing packets after a policy denies them.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use tartan_scenarios::{Probe, figures};
 use crate::times;
 
 const DENIES: usize = 20;
-/// How long a packet is waited for after a deny.
+/// How long to wait for late packets after a deny.
 const LATE: Duration = Duration::from_millis(300);
 
 pub(crate) fn denied_streams() {
@@ -26,12 +26,12 @@ pub(crate) fn denied_streams() {
         .map(|((from, to, kind), port)| Stream::start(kind, &place(from), &place("server"), to, port))
         .collect();
     let denies = times(DENIES);
-    // By kind: after the beginning of apply, and after its end.
+    // For each kind of stream: the times of the last packet, measured from the start and from the end of `apply`.
     let mut last = Kind::ALL.map(|kind| (kind, Vec::new(), Vec::new()));
     let mut applies = Vec::new();
     for _ in 0..denies {
         apply(&lab, &only_from("server", &["near", "far", "friend"]));
-        assert!(streams.iter().all(Stream::lives), "allowed again");
+        assert!(streams.iter().all(Stream::lives), "the streams must be allowed again");
         let start = Instant::now();
         apply(&lab, &only_from("server", &["friend"]));
         let applied = Instant::now();
@@ -39,7 +39,7 @@ pub(crate) fn denied_streams() {
         std::thread::sleep(LATE);
         for (kind, whole, late) in &mut last {
             let ends = streams.iter().filter(|stream| stream.kind() == *kind).filter_map(Stream::last);
-            let end = ends.max().expect("it lived");
+            let end = ends.max().expect("at least one received packet");
             whole.push(end.saturating_duration_since(start));
             late.push(end.saturating_duration_since(applied));
         }

@@ -1,4 +1,4 @@
-//! The engine alone, with more than a node of today has.
+//! Benchmark of the policy compiler alone, with more pods and policies than a real node has today.
 
 use nix::unistd::Pid;
 use tartan_oracle::large_cluster;

@@ -1,4 +1,4 @@
-//! Connections under none, one and many policies, beside each other.
+//! Compares connection latency with no policy, one policy and many policies.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -9,30 +9,30 @@ use tartan_scenarios::{Lab, figures, holds_within, lock, policies};
 
 use crate::{sets, times};
 
-/// Rounds, each of which measures everything once.
+/// Number of rounds. Each round measures every series once.
 const ROUNDS: usize = 9;
-/// How many policies select a server.
+/// The numbers of policies that select the server, one for each series.
 const SELECTING: [usize; 4] = [1, 100, 1_000, 10_000];
-/// How many of Calico's do, in tiers.
+/// Number of tiered Calico policies that select the server.
 const IN_TIERS: usize = 1_000;
-/// By how much two medians may differ and still be called equal, unless the noise is larger.
+/// Maximum relative difference at which two medians count as equal, unless the noise is larger.
 const EQUAL: f64 = 0.05;
-/// The most that policy may cost a round trip, in microseconds.
+/// Maximum time that policy may add to a round trip, in microseconds.
 const MOST: f64 = 1.5;
-/// How long the agent may take for all of them.
+/// Timeout for the agent to load all policies.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 struct Series {
     name: String,
     way: Way,
-    /// Round trip and connect, in microseconds.
+    /// Round-trip time and connect time of each round, in microseconds.
     rounds: Vec<[f64; 2]>,
 }
 
 pub(crate) fn compare() {
     let _lock = lock();
     let up = |name, policy: &str| {
-        // Who masquerades tracks connections, which is measured by itself.
+        // Disable masquerading, because it enables conntrack, whose cost must be attributed to policy here.
         let sets = [policy, "attachment=routed", "masquerade=false"];
         let mut args = vec!["--nodes", "1", "--pods", "0", "--family", "dual"];
         sets.iter().for_each(|set| args.extend(["--set", set]));
@@ -64,11 +64,11 @@ pub(crate) fn compare() {
             all.push(series(&named(count), way(&selected, &server(count), family)));
         }
         all.push(series(&in_tiers, way(&tiers, "server", family)));
-        // The first does not count.
+        // Round 0 is a warm-up, and is not recorded.
         for round in 0..=rounds {
             let number = all.len();
             for at in 0..number {
-                // Each round begins with another, so that none is always first.
+                // Each round starts with a different series, so that no series is always first.
                 let series = &mut all[(at + round) % number];
                 let values = [series.way.round_trip(), series.way.connect()];
                 if round > 0 {
@@ -92,7 +92,8 @@ fn server(count: usize) -> String {
     format!("server-{count}")
 }
 
-/// Servers that so many policies select, each for pods of another label; only those of the last exist.
+/// Adds the client, and for each count a server that this many policies select. Each policy allows a different label, and only
+/// the last one matches the client.
 fn select(lab: &Lab, counts: &[usize]) {
     policies::add_pods(lab, &["client@n1"]);
     for count in counts {
@@ -110,10 +111,10 @@ fn select(lab: &Lab, counts: &[usize]) {
     wait_until_open(lab, &counts.iter().map(|count| server(*count)).collect::<Vec<_>>());
 }
 
-/// Waits until the agent knows the policies that let the client in.
+/// Waits until the agent has the policies that allow the client to reach the servers.
 fn wait_until_open(lab: &Lab, servers: &[String]) {
     let is_open = |server: &String| lab.verb("n1", &["explain", "client", &format!("{server}:80")]).code == 0;
-    assert!(holds_within(PATIENCE, || servers.iter().all(is_open)), "the policies are not known");
+    assert!(holds_within(PATIENCE, || servers.iter().all(is_open)), "the agent has not loaded the policies");
     lab.wait_until_healthy(&["n1"]);
 }
 

@@ -1,5 +1,5 @@
-//! What policy costs: connections under it, changes of it, and an agent that holds much of it. Run by
-//! `cargo xtask bench`; the tables between the marks are what it keeps.
+//! Benchmarks of the cost of policy: connection latency, policy changes, and an agent with many policies. `cargo xtask bench`
+//! runs them, and saves the tables that they print between the `BENCH-` markers.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -21,7 +21,7 @@ use tartan_scenarios::figures;
 
 use state::Crowd;
 
-/// How often something is done: less often to try it out.
+/// Returns a repetition count. For quick trial runs, `usual` is divided by `TARTAN_BENCH_SHARE`.
 fn times(usual: usize) -> usize {
     std::env::var("TARTAN_BENCH_SHARE")
         .map_or(usual, |share| (usual / share.parse::<usize>().unwrap()).max(2))
@@ -39,7 +39,7 @@ fn connections_under_policies() {
     println!("BENCH-END");
 }
 
-/// Calico's policies in tiers, with network sets, beside as many of Kubernetes'.
+/// Compares tiered Calico policies that use network sets with the same number of Kubernetes policies.
 #[test]
 #[ignore = "a benchmark: cargo xtask bench"]
 fn many_policies_of_kubernetes_and_of_calico() {

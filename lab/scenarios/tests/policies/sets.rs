@@ -1,4 +1,4 @@
-//! Calico's policies in many tiers, and large network sets that change.
+//! Benchmark data with Calico policies in many tiers, and a benchmark of changes to large network sets.
 
 use std::net::Ipv4Addr;
 use std::time::Instant;
@@ -14,11 +14,11 @@ use crate::times;
 
 pub(crate) const TIERS: usize = 20;
 const SETS: usize = 200;
-/// Ranges of each set.
+/// Number of address ranges in each network set.
 const RANGES: usize = 1_000;
-/// Ranges added one after the other.
+/// Number of ranges that the benchmark adds, one at a time.
 const ADDED: usize = 200;
-/// RFC 6598: no pod is there.
+/// First address of the ranges. It is in the shared address space (RFC 6598), which no pod uses.
 const FIRST: Ipv4Addr = Ipv4Addr::new(100, 64, 0, 0);
 
 type Entry = (String, Option<Vec<u8>>);
@@ -27,7 +27,7 @@ pub(crate) fn described() -> String {
     format!("Calico policies in {TIERS} tiers, with {SETS} network sets of {RANGES} ranges")
 }
 
-/// The tiers and sets, and a policy that closes what none of the others allows.
+/// Returns the store entries for the tiers, the network sets, and a policy that denies all ingress that no other policy allows.
 pub(crate) fn entries() -> Vec<Entry> {
     let tier = |number: usize| {
         let spec = json!({"order": number, "defaultAction": "Pass"});
@@ -42,7 +42,8 @@ pub(crate) fn entries() -> Vec<Entry> {
     (0..TIERS).map(tier).chain((0..SETS).map(|number| set(number, 0))).chain([closed]).collect()
 }
 
-/// A policy by which pods of a label, as in `app=web`, receive from those of another, and from a network set.
+/// Returns a policy that allows ingress to pods with the label `to` (such as `app=web`) from pods with the label `from`, and
+/// from a network set.
 pub(crate) fn policy(number: usize, to: &str, from: &str) -> Entry {
     let selector = |label: &str| {
         let (key, value) = label.split_once('=').unwrap();
@@ -50,7 +51,7 @@ pub(crate) fn policy(number: usize, to: &str, from: &str) -> Entry {
     };
     let list = format!("list == 'l{}'", number % SETS);
     let spec = json!({
-        // The policies about a pod are in different tiers.
+        // Spread the policies that select the same pod over different tiers.
         "tier": format!("tier-{}", (number + number / 100) % TIERS),
         "selector": selector(to),
         "ingress": [
@@ -61,7 +62,8 @@ pub(crate) fn policy(number: usize, to: &str, from: &str) -> Entry {
     entry(PolicyObjectKind::GlobalNetworkPolicy, &format!("policy-{number}"), json!({}), spec)
 }
 
-/// As many policies about pods of a label, in all tiers, of which the last lets in those of another one. With the tiers and sets.
+/// Returns the tiers, the sets, and `count` policies across all tiers that select the label `to`. Only the last policy allows
+/// the label `from`.
 pub(crate) fn selecting(count: usize, to: &str, from: &str) -> Vec<Entry> {
     let of = |number: usize| {
         let other = format!("app=other-{number}");
@@ -70,7 +72,7 @@ pub(crate) fn selecting(count: usize, to: &str, from: &str) -> Vec<Entry> {
     entries().into_iter().chain((0..count).map(of)).collect()
 }
 
-/// A network set with some ranges more than at first. No two of them touch.
+/// Returns network set `number` with `more` additional ranges. No two ranges are adjacent.
 fn set(number: usize, more: usize) -> Entry {
     let own = (0..RANGES).map(|range| number * RANGES + range);
     let added = (0..more).map(|range| SETS * RANGES + range);
@@ -93,7 +95,7 @@ fn entry(kind: PolicyObjectKind, name: &str, labels: Value, spec: Value) -> Entr
     (format!("{}{name}", ObjectKind::from(kind).prefix()), Some(object.to_string().into_bytes()))
 }
 
-/// A network set that grows range by range: from the store to the kernel.
+/// Adds ranges to a network set one at a time, and measures the time from each store write until the kernel is updated.
 pub(crate) fn growing(state: &State) {
     let mut kernel = kernel(state.lab());
     let ranges = |rows: Vec<Row>| -> usize {

@@ -1,4 +1,4 @@
-//! A node that holds much: 1,000 policies and 10,000 pods of other nodes, or many network sets.
+//! Benchmarks of a node with a large policy state: 1,000 policies and 10,000 remote pods, optionally with many network sets.
 
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
@@ -14,34 +14,34 @@ use tartan_scenarios::{CROWD_POOLS, Container, Lab, figures, holds_within, pod_o
 use crate::{sets, times};
 
 const PEERS: usize = 100;
-/// Pods of each peer.
+/// Number of pods on each peer.
 const PODS: usize = 100;
 const POLICIES: usize = 1_000;
-/// Apps of pods of this node; each is selected by as many policies as the others.
+/// Number of applications among the local pods. The same number of policies selects each application.
 const APPS: usize = 100;
-/// Pods added in a row.
+/// Number of local pods that are added in sequence.
 const ADDS: usize = 200;
-/// Pods of other nodes written one after the other.
+/// Number of remote pods that are written to the store in sequence.
 const REMOTE: usize = 200;
-/// Readings of the table, and starts.
+/// Number of measured reads of the policy table, and of measured agent restarts.
 const READINGS: usize = 5;
 const NEW_POD_AIMS: [(u8, f64); 2] = [(50, 5.0), (99, 20.0)];
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A lab with that in its store.
+/// A lab whose store contains the benchmark's policies and remote pods.
 pub(crate) struct State {
     lab: Lab,
     crowd: Crowd,
 }
 
-/// Whom policies are about beside this node's pods.
+/// How the policies apply to remote pods.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Crowd {
-    /// Nobody: the others are only let in.
+    /// The policies select only local pods. Remote pods appear only as allowed sources.
     Open,
-    /// All: this node judges what its own pods send to them, too.
+    /// The policies also select all remote pods, so this node also checks what its pods send to them.
     Isolated,
-    /// The same as [`Crowd::Open`], by Calico's policies in tiers, which also let in network sets.
+    /// Like [`Crowd::Open`], but with tiered Calico policies that also allow network sets.
     InTiers,
 }
 
@@ -68,7 +68,7 @@ impl State {
     }
 }
 
-/// Brings up one node, and waits until it has it all in its kernel.
+/// Starts one node, and waits until it has written all routes and policies to the kernel.
 pub(crate) fn up(crowd: Crowd) -> State {
     let dual = ["--nodes", "1", "--pods", "0", "--family", "dual"];
     let sets = ["--set", CROWD_POOLS, "--set", "attachment=routed", "--set", "policy=true"];
@@ -111,7 +111,7 @@ fn app(number: usize) -> String {
     format!("app=a{}", number % APPS)
 }
 
-/// Pods of this node, each of which policies select; they stay as long as what this gives.
+/// Adds local pods that policies select, and measures the latency. The pods exist until the returned containers are dropped.
 pub(crate) fn pods(state: &State) -> Vec<Container> {
     let lab = state.lab();
     let containers: Vec<Container> =
@@ -138,7 +138,7 @@ pub(crate) fn pods(state: &State) -> Vec<Container> {
     containers
 }
 
-/// How long after its start something has changed in the table of policies: only ours is written to that of this lab.
+/// Waits for a change to the policy table, and returns the time since `start`. Only the benchmark causes changes in this lab.
 pub(crate) fn until_judged(kernel: &mut Kernel, start: Instant) -> Duration {
     let patience = PollTimeout::try_from(PATIENCE).unwrap();
     loop {
@@ -152,7 +152,7 @@ pub(crate) fn until_judged(kernel: &mut Kernel, start: Instant) -> Duration {
     }
 }
 
-/// Pods of other nodes that come and go: from the store to the kernel.
+/// Adds remote pods, and measures the time from each store write until the kernel is updated.
 pub(crate) fn remote_pods(state: &State) {
     let lab = state.lab();
     let mut kernel = kernel(lab);
@@ -172,13 +172,14 @@ pub(crate) fn remote_pods(state: &State) {
         store.write_all(&written).expect("to write");
         taken.push(until_judged(&mut kernel, start));
     }
-    // Each has an address of each family, and one policy of one identity asks for it.
+    // Each pod adds two set entries: it has one address per family, and one policy of one identity matches it.
     let now = || members(&mut self::kernel(lab));
     assert_eq!(now() - before, 2 * remote, "members");
     figures::spread("New remote pod, from the store to the kernel", taken, &NEW_POD_AIMS);
 }
 
-/// Reading it all, and an agent that starts over a kernel that has it all.
+/// Measures the agent's memory, the time to read the whole policy table, and agent restarts while the kernel is already up to
+/// date.
 pub(crate) fn verification(state: &State) {
     let lab = state.lab();
     figures::memory("Resident memory", figures::resident_kib(lab.agent("n1")), 60.0);

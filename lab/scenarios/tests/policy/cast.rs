@@ -1,5 +1,5 @@
-//! Drawn clusters, played by the lab: its pods take the drawn labels, ports and accounts, and real addresses take the place of
-//! the drawn ones, also in policies.
+//! Maps a randomly generated cluster onto the lab. The lab's pods get the generated labels, ports and service accounts, and
+//! real addresses replace the generated ones, also in policies.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,28 +18,28 @@ use tartan_oracle::reference::{self, Cluster, Flow};
 
 use crate::stage::{Labels, Place, Stage};
 
-/// Addresses that nobody has, among those of pods.
+/// Unused addresses in the pod range, one for each family.
 const NOBODY: [&str; 2] = ["10.244.0.200", "fd00:10:244::c8"];
-/// How much longer than a range of 1, 2, 4, 8 and 16 drawn addresses the prefix of one address is. The widest has the pods
-/// of both nodes.
+/// For each family, the number of host bits in the real range that replaces a generated range of 1, 2, 4, 8 or 16 addresses.
+/// The widest range covers the pods of both nodes.
 const SPREADS: [[u8; 5]; 2] = [[0, 1, 2, 3, 9], [0, 1, 2, 3, 65]];
-/// How far above the drawn ports clients call from: the drawn ones have listeners.
+/// Offset that is added to generated client ports, because listeners occupy the generated ports.
 const ABOVE_LISTENERS: u16 = 20_000;
 
-/// Protocols (IANA, Protocol Numbers).
+/// IP protocol numbers (IANA, Protocol Numbers).
 const ICMP: u8 = 1;
 const ICMPV6: u8 = 58;
 
-/// Draws something, the same for each seed.
+/// Generates a value from a proptest strategy. The same seed always gives the same value.
 pub(crate) fn draw<T: std::fmt::Debug>(seed: u64, of: impl Strategy<Value = T>) -> T {
     let mut bytes = [0; 32];
     bytes[..8].copy_from_slice(&seed.to_le_bytes());
     let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &bytes);
     let mut runner = TestRunner::new_with_rng(Config::default(), rng);
-    of.new_tree(&mut runner).expect("nothing is refused").current()
+    of.new_tree(&mut runner).expect("the strategy rejects no value").current()
 }
 
-/// Has the lab be that cluster.
+/// Applies the cluster's namespaces, pods, service accounts and policies to the lab.
 pub(crate) fn play(stage: &mut Stage, cluster: &Cluster) {
     let mut labels = Labels::of_the_world();
     for (name, namespace) in &mut labels.namespaces {
@@ -71,7 +71,7 @@ pub(crate) fn play(stage: &mut Stage, cluster: &Cluster) {
     stage.wait();
 }
 
-/// The policies of a cluster, and what they are made of.
+/// Returns the cluster's policies and related objects, such as tiers and network sets.
 pub(crate) fn policies(cluster: &Cluster) -> impl Iterator<Item = Object> {
     let of_kubernetes = cluster.policies.iter().cloned().map(Object::NetworkPolicy);
     of_kubernetes.chain(cluster.objects.iter().cloned().map(Object::Policy))
@@ -81,11 +81,11 @@ fn from_json<T: serde::de::DeserializeOwned>(value: serde_json::Value) -> T {
     serde_json::from_value(value).expect("an object")
 }
 
-/// Who plays whom.
+/// Translates generated pods, addresses and policies to their counterparts in the lab.
 pub(crate) struct Cast<'a>(pub(crate) &'a Stage);
 
 impl<'a> Cast<'a> {
-    /// The place of a drawn address, by the last byte.
+    /// Returns the pod, node or outside host that represents the generated address whose last byte is `at`.
     fn place(&self, at: u8) -> Option<&'a Place> {
         let name = match at {
             1..=9 => return self.0.places.iter().filter(|place| place.is_pod()).nth(usize::from(at) - 1),
@@ -115,7 +115,8 @@ impl<'a> Cast<'a> {
         Family::ALL.map(|family| [place.address(family), place.known_as(family)]).concat()
     }
 
-    /// Who was not drawn is there without labels, ports and account.
+    /// Returns the model of the lab's pod number `at`. If no such pod was generated, it has no labels, ports or service
+    /// account.
     fn pod(&self, drawn: &Cluster, at: u8) -> reference::Pod {
         let place = self.place(at).expect("a pod");
         let is_it = |pod: &&reference::Pod| pod.name.name.as_str() == format!("p{at}");
@@ -204,7 +205,7 @@ impl<'a> Cast<'a> {
         nets.iter_mut().for_each(|net| *net = self.cidr(*net, address));
     }
 
-    /// A range about the first of those whom the drawn one is about.
+    /// Maps a generated range to a real range around the first pod or host that the generated range contains.
     fn cidr(&self, drawn: Cidr, address: fn(&Place, Family) -> IpAddr) -> Cidr {
         let family = drawn.family();
         if drawn == Cidr::everything(family) {
@@ -219,8 +220,8 @@ impl<'a> Cast<'a> {
         Cidr::containing(at, most - spread).unwrap()
     }
 
-    /// The same between places of the lab; None if there are none, or no policy can be about them. Nor is there ICMP of one
-    /// family in packets of the other.
+    /// Maps a generated flow onto the lab. Returns `None` if an end has no counterpart, if neither end is a pod, or if the ICMP
+    /// version does not match the address family.
     pub(crate) fn flow(&self, drawn: &Flow) -> Option<(Flow, &'a Place, &'a Place)> {
         let (from, to) = (self.place(last_byte(drawn.from))?, self.place(last_byte(drawn.to))?);
         let family = Family::of(drawn.from);
@@ -236,7 +237,7 @@ impl<'a> Cast<'a> {
     }
 }
 
-/// What stands for a drawn port of clients.
+/// Returns the real client port for a generated one.
 fn client_port(drawn: u16) -> u16 {
     drawn.saturating_add(ABOVE_LISTENERS)
 }

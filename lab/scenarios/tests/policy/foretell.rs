@@ -1,4 +1,5 @@
-//! What `tartan plan` foretells of a change comes true, for packets and for living connections.
+//! Tests that the predictions of `tartan plan` for a policy change are correct, for new packets and for established
+//! connections.
 
 use std::collections::BTreeSet;
 use std::env;
@@ -20,12 +21,12 @@ use crate::cast::{Cast, draw, play, policies};
 use crate::stage::{Place, Stage};
 use tartan_scenarios::policy_traffic::questions::{self, Question};
 
-/// How many changes there are, unless the variable says otherwise: `cargo xtask soak` runs more.
+/// Default number of policy changes to test. `cargo xtask soak` sets `CHANGES_VARIABLE` to run more.
 const CHANGES: u64 = 10;
 const CHANGES_VARIABLE: &str = "TARTAN_FORECASTS";
-/// In one change of so many, nodes may be host endpoints.
+/// Nodes may be host endpoints in one of this many changes.
 const WITH_HOSTS: u64 = 2;
-/// What is asked: ports that policies name, and one other.
+/// The ports to probe: those that the generated policies use, and one that they do not use.
 const CALLED: [(Protocol, u16); 9] = [
     (Protocol::Tcp, 1),
     (Protocol::Tcp, 53),
@@ -37,20 +38,20 @@ const CALLED: [(Protocol, u16); 9] = [
     (Protocol::Udp, 53),
     (Protocol::Udp, 80),
 ];
-/// The one among them that nodes may call whatever policies say: the port of resolvers.
+/// The DNS port, which a failsafe rule lets nodes connect to regardless of policies.
 const FAILSAFE: (Protocol, u16) = (Protocol::Udp, 53);
-/// How many questions are asked at once.
+/// Maximum number of concurrent probes.
 const AT_ONCE: usize = 500;
-/// The port of the first stream; each has its own.
+/// Port of the first stream. Each stream has its own port.
 const STREAMS: u16 = 9_000;
-/// How far from a pod or node those are that it keeps a stream with. No pod has one with another node, which does not know whether a
-/// pod or its node calls.
+/// Each pod or node keeps a stream to the entries at these offsets from it in the list of places. The offsets never pair a pod
+/// with another node, because that node could not distinguish the pod from the pod's node.
 const FAR: [usize; 2] = [1, 3];
-/// How long the last that came through a stream may take to be read, and how long nothing comes through what has ended.
+/// Time allowed for reading a stream's last data after a change, and the time without data after which a stream counts as cut.
 const READ: Duration = Duration::from_millis(50);
 const SILENCE: Duration = Duration::from_millis(300);
 
-/// Connections that the matrix has one cell for.
+/// One cell of the connectivity matrix: a client, a server, an address family and a port.
 struct Cell<'a> {
     from: &'a Place,
     to: &'a Place,
@@ -59,22 +60,23 @@ struct Cell<'a> {
     connection: Connection,
 }
 
-/// A connection as each end sees it: pods call other nodes with the address of their own.
+/// A connection as each end sees it. The two views differ when a pod connects to another node, because it then uses its own
+/// node's address.
 struct Connection {
     sent: Flow,
     received: Flow,
-    /// The client is a node, and the port one that it may always call.
+    /// True if the client is a node and a failsafe rule always allows it to connect to the port.
     is_failsafe: bool,
 }
 
-/// A stream between pods and nodes.
+/// An established stream between two pods or nodes.
 struct Living {
     stream: Stream,
     connection: Connection,
     nodes: [Option<&'static str>; 2],
 }
 
-/// Who reaches whom by another verdict: client, server, what is called, and the new verdict.
+/// A set of changed verdicts. Each entry has the client, the server, the protocol and port, and the new verdict.
 type Changed<'a> = BTreeSet<(&'a str, &'a str, (Protocol, u16), Verdict)>;
 
 #[test]
@@ -85,9 +87,10 @@ fn what_a_plan_says_comes_true() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// What is otherwise than foretold when the policies of one cluster are applied in another.
+/// Applies the policies of one generated cluster on top of another, and returns the differences between the plan's prediction
+/// and the result.
 fn differences(stage: &mut Stage, seed: u64) -> Vec<String> {
-    // Not the clusters that other tests draw.
+    // Invert the seed to get different clusters than other tests generate.
     let (drawn, change) = if seed.is_multiple_of(WITH_HOSTS) {
         let (drawn, change) = draw(!seed, (generate::cluster(), generate::cluster()));
         (at_the_ends(drawn), at_the_ends(change))
@@ -106,7 +109,7 @@ fn differences(stage: &mut Stage, seed: u64) -> Vec<String> {
         if expected != told || plan.left_out > 0 {
             let (missing, odd) = (expected.difference(&told), told.difference(&expected));
             let (missing, odd): (Vec<_>, Vec<_>) = (missing.collect(), odd.collect());
-            wrong.push(format!("change {seed}, {node}: not foretold {missing:?}, wrongly foretold {odd:?}"));
+            wrong.push(format!("change {seed}, {node}: not predicted {missing:?}, wrongly predicted {odd:?}"));
         }
         let here = streams.iter().filter(|living| living.nodes.contains(&Some(node)));
         let ending = here.map(|living| &living.connection).filter(|connection| !connection.passes(&after));
@@ -115,7 +118,7 @@ fn differences(stage: &mut Stage, seed: u64) -> Vec<String> {
         let told = plan.connections.iter().filter_map(|connection| connection.port).filter(is_stream);
         let told: BTreeSet<u16> = told.collect();
         if expected != told {
-            wrong.push(format!("change {seed}, {node}: streams {expected:?} end, foretold are {told:?}"));
+            wrong.push(format!("change {seed}, {node}: streams {expected:?} are cut, but the plan predicts {told:?}"));
         }
     }
     stage.apply(&objects);
@@ -127,7 +130,7 @@ fn differences(stage: &mut Stage, seed: u64) -> Vec<String> {
         let should_live = connection.passes(&after);
         let lives = stream.last().is_some_and(|last| last > start);
         if should_live && !stream.lives() || !should_live && lives {
-            wrong.push(format!("change {seed}: {:?} should live: {should_live}", connection.sent));
+            wrong.push(format!("change {seed}: {:?} should stay open: {should_live}", connection.sent));
         }
     }
     if !wrong.is_empty() {
@@ -138,7 +141,7 @@ fn differences(stage: &mut Stage, seed: u64) -> Vec<String> {
     wrong
 }
 
-/// The same cluster without policies about what nodes pass on, of which a plan names no verdicts.
+/// Clears `doNotTrack` and `applyOnForward` in all policies, because a plan shows no verdicts for traffic that nodes forward.
 fn at_the_ends(mut cluster: Cluster) -> Cluster {
     for object in &mut cluster.objects {
         if let PolicyObject::GlobalNetworkPolicy(policy) = object {
@@ -148,7 +151,7 @@ fn at_the_ends(mut cluster: Cluster) -> Cluster {
     cluster
 }
 
-/// A cluster to which the policies of another are applied.
+/// Returns `cluster` with the policies of `by` applied to it.
 fn changed(cluster: &Cluster, by: &Cluster) -> Cluster {
     let mut after = cluster.clone();
     let is_replaced = |old: &NetworkPolicy| {
@@ -164,7 +167,7 @@ fn changed(cluster: &Cluster, by: &Cluster) -> Cluster {
     after
 }
 
-/// Between pods and nodes. What is outside has no name in a plan.
+/// Returns the matrix cells for all pairs of pods and nodes. The outside host is omitted, because a plan has no name for it.
 fn cells(stage: &Stage) -> Vec<Cell<'_>> {
     let places: Vec<&Place> = stage.places.iter().filter(|place| place.name != OUTSIDE).collect();
     let mut cells = Vec::new();
@@ -235,7 +238,8 @@ impl<'a> Cell<'a> {
     }
 }
 
-/// What changes for the matrix, and what a plan says of that. It does not tell families apart.
+/// Returns the verdict changes that the reference evaluator expects, and those that the plan predicts. Both ignore the address
+/// family.
 fn verdicts<'a>(
     cells: &[Cell<'a>],
     before: &Cluster,
@@ -252,7 +256,7 @@ fn verdicts<'a>(
     (expected, told)
 }
 
-/// What packets do that they should not.
+/// Probes all cells with real packets, and returns the results that differ from the reference evaluator.
 fn packets(stage: &Stage, cluster: &Cluster, about: &str) -> Vec<String> {
     let wrong = |some: &[Cell<'_>]| {
         questions::wrong(&some.iter().map(|cell| cell.question(cluster, about)).collect::<Vec<_>>())
@@ -260,7 +264,7 @@ fn packets(stage: &Stage, cluster: &Cluster, about: &str) -> Vec<String> {
     cells(stage).chunks(AT_ONCE).flat_map(wrong).collect()
 }
 
-/// Streams from each pod and node to some of the others, as far as policies allow them.
+/// Opens streams from each pod and node to some of the others, where the policies allow it.
 fn streams(stage: &Stage, cluster: &Cluster) -> Vec<Living> {
     let places: Vec<&Place> = stage.places.iter().filter(|place| place.name != OUTSIDE).collect();
     let pairs = (0..places.len()).flat_map(|at| FAR.map(|far| [at, at + far]));

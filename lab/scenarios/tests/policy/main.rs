@@ -1,5 +1,5 @@
-//! Policies, from what people write to what becomes of packets, which is held against the truth tables of the core's
-//! stories and against its reference evaluator.
+//! End-to-end policy tests, from applied objects to real packets. The results are compared with the truth tables of the policy
+//! compiler's test cases, and with its reference evaluator.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

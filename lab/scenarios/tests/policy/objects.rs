@@ -1,5 +1,4 @@
-//! The objects that policies are made of, from `tartan apply` to every agent, and what the nodes tell each other of their
-//! pods.
+//! Tests that policy objects reach every agent after `tartan apply`, and that nodes publish their pods to each other.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,11 +9,11 @@ use serde_json::{Value, json};
 use tartan_scenarios::{Lab, Run, figures};
 use tartan_store::{Sqlite, Store};
 
-/// How long an agent may take to hear of something.
+/// Target time for an agent to learn of a change.
 const SOON: Duration = Duration::from_secs(1);
-/// How long it may take after a restart.
+/// Target time for an agent to learn of a change after a restart.
 const LATER: Duration = Duration::from_secs(10);
-/// How long all of that is waited for.
+/// Timeout after which a wait fails.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 const ALL: &str = "\
@@ -39,7 +38,7 @@ kind: ServiceAccount
 metadata: {name: robot}
 ";
 
-/// Waits until something holds, for which so much time is promised.
+/// Waits until `holds` returns true, and reports the elapsed time against the target `promised`.
 #[track_caller]
 fn wait_until(what: &str, promised: Duration, holds: impl FnMut() -> bool) {
     let start = Instant::now();
@@ -47,7 +46,7 @@ fn wait_until(what: &str, promised: Duration, holds: impl FnMut() -> bool) {
     figures::promised(what, start.elapsed(), promised);
 }
 
-/// Applies a text by the first node's agent, and waits until every agent has it.
+/// Applies YAML text through the agent of `n1`, and waits until every agent has it.
 fn apply(lab: &Lab, text: &str) -> Run {
     let file = lab.file("n1", "objects.yaml");
     fs::write(&file, text).unwrap();
@@ -58,7 +57,7 @@ fn count(lab: &Lab, node: &str, key: &str) -> u64 {
     lab.status(node)[key].as_u64().unwrap()
 }
 
-/// What the nodes have published of their pods, by key: the revision and the value.
+/// Returns the pod entries that the nodes have published in the store, as a map from key to revision and value.
 fn published(lab: &Lab) -> BTreeMap<String, (u64, Value)> {
     let store = Sqlite::open(&lab.file("store", "tartan.db")).unwrap();
     let entries = store.list("endpoint/").unwrap().entries;
@@ -93,7 +92,7 @@ fn objects_are_applied_shown_and_deleted_in_every_store() {
         assert_eq!(policy[0]["spec"]["ingress"][0]["from"][0]["ipBlock"]["cidr"], "10.0.0.0/8");
         assert_eq!(lab.ask("n2", &["get", "ns", "shop"])[0]["metadata"]["labels"], json!({"team": "red"}));
         assert!(lab.verb("n2", &["get", "sa"]).ok().stdout.contains("robot"));
-        // What is shown is what can be applied.
+        // The output of `get` can be applied again.
         let yaml = lab.verb("n2", &["get", "pods", "-o", "yaml"]).ok().stdout;
         assert_eq!(apply(&lab, &yaml).ok().stdout, "pod/shop/web-0 unchanged\n");
         for (kind, name) in [("netpol", "shop/web"), ("ns", "shop"), ("po", "shop/web-0"), ("sa", "robot")] {
@@ -125,7 +124,7 @@ fn a_plan_tells_what_a_policy_would_change() {
         let file = file.to_str().unwrap();
         let plan = || lab.ask("n1", &["plan", "-f", file]);
         let steps = || plan()["steps"].as_array().unwrap().len();
-        // The table, what is judged by it, and the pod's addresses in it.
+        // With policy enabled, the plan creates the table, its rules, and the entries for the pod's addresses.
         assert_eq!(steps() > 4, policy == "true", "{}", plan());
         assert_eq!(count(&lab, "n1", "policies"), 0);
         let run = lab.verb("n1", &["apply", "--wait", "-f", file]).ok();
@@ -138,10 +137,10 @@ fn a_plan_tells_what_a_policy_would_change() {
 fn nodes_tell_each_other_of_their_pods() {
     let lab = Lab::up("t-publish", &["--nodes", "2", "--pods", "1", "--preset", "canal", "--family", "dual"]);
     for node in ["n1", "n2"] {
-        wait_until("the other's pod is known", SOON, || count(&lab, node, "remote_endpoints") == 1);
+        wait_until("the other node's pod is known", SOON, || count(&lab, node, "remote_endpoints") == 1);
     }
     lab.lab(&["pod", "add", "web", "-n", "shop", "--node", "n1", "-l", "app=web"]).ok();
-    wait_until("it is known", SOON, || count(&lab, "n2", "remote_endpoints") == 2);
+    wait_until("the new pod is known", SOON, || count(&lab, "n2", "remote_endpoints") == 2);
     assert_eq!(pods(&lab), ["default/p1", "default/p2", "shop/web"]);
     let told = published(&lab);
     let web = told.values().find(|(_, value)| value["pod"] == "shop/web").unwrap();
@@ -152,28 +151,28 @@ fn nodes_tell_each_other_of_their_pods() {
         json!({"pod": "shop/web", "network": "default", "addresses": addresses, "labels": labels, "sinceMs": since})
     );
 
-    // An agent that comes back writes nothing anew.
+    // A restarted agent does not rewrite its entries.
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
         lab.end_agent("n1", signal);
         lab.start_healthy("n1");
-        wait_until("the other's pod is known", LATER, || count(&lab, "n1", "remote_endpoints") == 1);
+        wait_until("the other node's pod is known", LATER, || count(&lab, "n1", "remote_endpoints") == 1);
         assert_eq!(published(&lab), told);
     }
 
-    // What somebody took away is there again, and what is none of a node's pods is gone.
+    // The agent restores an entry that another process deleted, and removes an entry for a pod that it does not have.
     let store = Sqlite::open(&lab.file("store", "tartan.db")).unwrap();
     let mine = told.iter().find(|(_, (_, value))| value["pod"] == "default/p1").unwrap().0.clone();
     store.delete(&mine, tartan_store::Expect::Any).unwrap();
     let stale = format!("{}/gone/eth0", mine.rsplitn(3, '/').last().unwrap());
     let value = br#"{"pod":"default/gone","network":"default","addresses":["10.244.0.99"]}"#;
     store.put(&stale, value, tartan_store::Expect::Any, tartan_store::Durability::Crash).unwrap();
-    wait_until("all is as it was", SOON, || pods(&lab) == ["default/p1", "default/p2", "shop/web"]);
+    wait_until("the published pods are restored", SOON, || pods(&lab) == ["default/p1", "default/p2", "shop/web"]);
 
     lab.lab(&["pod", "rm", "web", "-n", "shop"]).ok();
-    wait_until("it is gone", SOON, || count(&lab, "n2", "remote_endpoints") == 1);
+    wait_until("the deleted pod is gone", SOON, || count(&lab, "n2", "remote_endpoints") == 1);
     assert_eq!(pods(&lab), ["default/p1", "default/p2"]);
 
-    // Also without policy, for `tartan pods` and `tartan explain`.
+    // Pods are also published without policy, because `tartan pods` and `tartan explain` need them.
     lab.apply(
         "default",
         "{preset: flannel, attachment: routed, pools: [{cidr: 10.244.0.0/16}, {cidr: \"fd00:10:244::/56\"}]}",
@@ -226,16 +225,16 @@ fn what_a_wiped_store_has_lost_stays_in_force_until_somebody_deletes_it() {
         wait_until("the other node's pod is known", LATER, || count(&lab, node, "remote_endpoints") == 1);
     }
     lab.lab(&["store", "wipe"]).ok();
-    wait_until("the nodes have told anew of their pods", LATER, || lab.etcd_keys("endpoint/").len() == 2);
+    wait_until("the nodes have republished their pods", LATER, || lab.etcd_keys("endpoint/").len() == 2);
     let reasons = |node: &str| lab.verb(node, &["status"]).stdout;
     for node in ["n1", "n2"] {
-        wait_until("it says what is from memory", LATER, || {
+        wait_until("the status lists the objects that the store has lost", LATER, || {
             reasons(node).contains("1 NetworkPolicy, 1 Namespace, 1 Pod, 1 ServiceAccount")
         });
         assert_eq!((count(&lab, node, "policies"), count(&lab, node, "remote_endpoints")), (1, 1));
     }
     assert_eq!(lab.etcd_keys("policy/"), [""; 0]);
-    // Some are deleted although the store has them no more, and some applied again.
+    // Delete some objects, although they are no longer in the store, and apply the others again.
     for (kind, name) in [("netpol", "shop/web"), ("sa", "robot")] {
         assert_eq!(lab.verb("n2", &["delete", kind, name]).code, 0);
         assert_eq!(lab.verb("n2", &["delete", "netpol", "shop/other"]).code, 1);

@@ -1,7 +1,7 @@
-//! Random policies of all languages: what becomes of packets is what the reference evaluator says, and what `tartan explain`
-//! says.
+//! Tests with random policies of all supported APIs. Real packets and `tartan explain` must both agree with the reference
+//! evaluator.
 //!
-//! Clusters and flows are drawn as for the laws of the core.
+//! Clusters and flows come from the same generators as in the policy compiler's property tests.
 
 use std::collections::BTreeSet;
 use std::env;
@@ -19,14 +19,15 @@ use crate::cast::{Cast, draw, play};
 use crate::stage::Stage;
 use tartan_scenarios::policy_traffic::questions::{self, Call, Question};
 
-/// How many sets there are, unless the variable says otherwise: `cargo xtask soak` runs more.
+/// Default number of policy sets to test. `cargo xtask soak` sets `SETS_VARIABLE` to run more.
 const SETS: u64 = 20;
 const SETS_VARIABLE: &str = "TARTAN_POLICY_SETS";
-/// One set of so many is for bridged pods. The kernel asks the same table about them.
+/// One in this many sets is tested with bridged pods. Few are needed, because bridged and routed pods use the same nftables
+/// table.
 const BRIDGED: u64 = 10;
-/// How many flows of a set are drawn. Some are between those that no policy is about, and are not tried.
+/// Number of flows generated for each set. Flows to which no policy can apply are skipped.
 const FLOWS: usize = 500;
-/// Types of ICMP that are answered (RFC 792): echo requests and timestamps.
+/// ICMP types that get a reply (RFC 792): echo and timestamp requests.
 const ANSWERED: [u8; 2] = [8, 13];
 
 #[test]
@@ -55,7 +56,7 @@ fn differences(stage: &mut Stage, seed: u64) -> Vec<String> {
     let cluster = Cast(stage).cluster(&drawn);
     play(stage, &cluster);
     let (mut asked, mut wrong) = (Vec::new(), Vec::new());
-    // Two connections cannot have both ends in common.
+    // Skip duplicate flows, because two connections cannot have the same 5-tuple.
     let mut known = BTreeSet::new();
     for (flow, from, to) in flows.iter().filter_map(|drawn| Cast(stage).flow(drawn)) {
         let Flow { from: client, to: server, protocol, port, client_port } = flow;
@@ -80,12 +81,12 @@ fn differences(stage: &mut Stage, seed: u64) -> Vec<String> {
     wrong
 }
 
-/// How a flow is tried, and the port that it has to come from if that matters; None if nobody would answer.
+/// Returns the probe for a flow, and its source port if that matters. Returns `None` if the flow cannot be probed.
 fn probe(flow: &Flow) -> Option<(Probe, Option<u16>)> {
     let from = Some(flow.client_port).filter(|port| *port != CLIENT_PORT);
     let [kind, code] = flow.port.to_be_bytes();
     match flow.protocol {
-        // That port has a listener.
+        // This source port is unavailable, because a listener uses it.
         6 | 17 | 132 if from == Some(u16::MAX) => None,
         6 => Some((Probe::Port(Protocol::Tcp, flow.port), from)),
         17 => Some((Probe::Port(Protocol::Udp, flow.port), from)),

@@ -1,4 +1,5 @@
-//! The lab in which stories are played: the cluster that they begin with, everybody listening.
+//! The lab for policy tests. It has the initial cluster of the test cases, with listeners on every pod, node and the outside
+//! host.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -22,32 +23,31 @@ use tartan_scenarios::{Lab, run_command};
 use tartan_scenarios::policy_traffic::Listeners;
 pub(crate) use tartan_scenarios::policy_traffic::Place;
 
-/// How long an agent may take to answer, and all of them to have something in their kernels.
+/// Timeout for a request to an agent, including a wait until all agents have updated their kernels.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Ranges of the lab's pods. The nodes' ends of the tunnel are in them too; no story has a node in a range of pods and
-/// expects it to be elsewhere.
+/// The lab's pod ranges. They also contain the nodes' tunnel addresses, so no test case expects a pod range to exclude a node.
 const PODS: [&str; 2] = ["10.244.0.0/16", "fd00:10:244::/56"];
-/// The wire's IPv6, which the lab gives only to nodes that talk in it.
+/// IPv6 prefix of the underlay. The lab itself assigns these addresses only if the nodes use an IPv6 underlay.
 const WIRE: &str = "fd00:30::";
 
-/// Labels of everybody, as objects.
+/// The labels of all namespaces and pods, as Namespace and Pod objects.
 #[derive(Debug, Clone)]
 pub(crate) struct Labels {
     pub(crate) namespaces: BTreeMap<String, Namespace>,
     pub(crate) pods: BTreeMap<String, Pod>,
 }
 
-/// The lab.
+/// A running lab, with the pods, nodes and outside host that policy tests probe.
 pub(crate) struct Stage {
     lab: Lab,
     pub(crate) places: Vec<Place>,
-    /// What was applied and is still there, but the pods and namespaces that are always there.
+    /// The objects that were applied and not yet deleted, except pods and namespaces, which always exist.
     applied: Vec<(ObjectKind, String)>,
     _listeners: Listeners,
 }
 
 impl Stage {
-    /// Two nodes of both families with everybody of [`world`] on them.
+    /// Starts two dual-stack nodes with all pods of [`world`].
     pub(crate) fn new(attachment: &str) -> Stage {
         let attachment = format!("attachment={attachment}");
         let nodes = NODES.len().to_string();
@@ -85,12 +85,12 @@ impl Stage {
         self.places.iter().find(|place| place.name == name).unwrap_or_else(|| panic!("no place {name}"))
     }
 
-    /// The file of a pod's or node's network namespace.
+    /// Returns the path of a pod's or node's network namespace.
     pub(crate) fn netns(&self, place: &Place) -> PathBuf {
         self.lab.netns(&place.name.trim_start_matches("node:").replace('/', "_"))
     }
 
-    /// What stands for a name in the policies of stories.
+    /// Returns the address range that a placeholder name in a test case's policies stands for.
     pub(crate) fn range(&self, family: Family, name: &str) -> String {
         match name {
             "everything" => tartan_model::Cidr::everything(family).to_string(),
@@ -132,7 +132,7 @@ impl Stage {
         self.ask::<Applied>(&Request::Delete { kind, name: name.to_owned() });
     }
 
-    /// Waits until every agent has all that was written in its kernel, as `tartan apply --wait` does.
+    /// Waits until every agent has applied all written objects to its kernel, as `tartan apply --wait` does.
     pub(crate) fn wait(&self) {
         self.ask::<()>(&Request::Wait);
     }
@@ -141,7 +141,7 @@ impl Stage {
         self.ask_at(NODES[0], request)
     }
 
-    /// Asks the agent of a node.
+    /// Sends a request to the agent of `node`, and returns the response.
     pub(crate) fn ask_at<T: DeserializeOwned>(&self, node: &str, request: &Request) -> T {
         let (lab, node) = (self.lab.name().parse().unwrap(), node.parse().unwrap());
         agent::ask(&lab, &node, request, PATIENCE).unwrap_or_else(|error| panic!("{request:?}: {error:#}"))
@@ -153,7 +153,7 @@ impl Stage {
 }
 
 impl Labels {
-    /// Those that each story begins with.
+    /// Returns the labels that each test case starts with.
     pub(crate) fn of_the_world() -> Labels {
         let namespace = |name: &&str| {
             let metadata = json!({"name": name, "labels": {"ns": name}});
@@ -182,7 +182,8 @@ impl Labels {
     }
 }
 
-/// Has nodes that talk in IPv4 meet the outside in IPv6 as well.
+/// Gives the nodes, whose underlay is IPv4, an IPv6 address and default route so that they also reach the outside host over
+/// IPv6.
 fn lead_ipv6_out(lab: &Lab) {
     let router = format!("{WIRE}ffff");
     in_wire(lab, &["address", "add", &format!("{router}/64"), "dev", "wire", "nodad"]);
@@ -193,11 +194,11 @@ fn lead_ipv6_out(lab: &Lab) {
     }
 }
 
-/// Has the router send what is for pods to their nodes.
+/// Adds routes on the lab's router that send each pod block to its node.
 fn lead_the_outside_in(lab: &Lab) {
     for row in lab.ask("n1", &["ipam"]).as_array().expect("a list") {
         let [block, node] = ["block", "node"].map(|key| row[key].as_str().expect("text"));
-        let number = NODES.iter().position(|one| *one == node).expect("one of them") + 1;
+        let number = NODES.iter().position(|one| *one == node).expect("a known node") + 1;
         let via = if block.contains(':') { format!("{WIRE}{number}") } else { format!("172.30.0.{number}") };
         in_wire(lab, &["route", "add", block, "via", &via]);
     }
@@ -210,7 +211,7 @@ fn in_wire(lab: &Lab, words: &[&str]) {
 fn places(lab: &Lab) -> Vec<Place> {
     let open = |place: &str| netns::open(&lab.netns(place)).expect("a namespace");
     let pod = |name: String| {
-        let addresses: [IpAddr; 2] = lab.addresses(&name).try_into().expect("one of each family");
+        let addresses: [IpAddr; 2] = lab.addresses(&name).try_into().expect("one address of each family");
         let netns = open(&name.replace('/', "_"));
         Place { name, netns, addresses: addresses.to_vec(), known_as: addresses.to_vec() }
     };
@@ -224,7 +225,7 @@ fn places(lab: &Lab) -> Vec<Place> {
             addresses: [format!("172.30.0.{number}"), format!("{WIRE}{number}")]
                 .map(|at| at.parse().unwrap())
                 .to_vec(),
-            known_as: afar.map(|to| netns::run_in(netns.as_fd(), || source(to)).expect("to enter")).to_vec(),
+            known_as: afar.map(|to| netns::run_in(netns.as_fd(), || source(to)).expect("to enter the namespace")).to_vec(),
             netns,
         });
     }
@@ -238,7 +239,7 @@ fn places(lab: &Lab) -> Vec<Place> {
     places
 }
 
-/// The address that is spoken from to another, by the routes of the calling thread's namespace.
+/// Returns the source address that the calling thread's network namespace selects for the destination `to`.
 fn source(to: IpAddr) -> IpAddr {
     let any: IpAddr = if to.is_ipv4() { [0u8; 4].into() } else { [0u8; 16].into() };
     let socket = UdpSocket::bind((any, 0)).expect("a socket");

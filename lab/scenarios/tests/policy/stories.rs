@@ -1,4 +1,4 @@
-//! The stories of the core, told to a lab.
+//! Runs the policy compiler's test cases ("stories") on a lab with real packets.
 
 use tartan_model::Family;
 use tartan_oracle::cases::{self, Case, Expectation, Labelled, Probe, Step};
@@ -6,7 +6,7 @@ use tartan_oracle::cases::{self, Case, Expectation, Labelled, Probe, Step};
 use crate::stage::{Labels, Stage};
 use tartan_scenarios::policy_traffic::questions::{self, Call, Question};
 
-/// What stories about other policies than Kubernetes' own begin with.
+/// Name prefixes of the test cases for policy APIs other than Kubernetes NetworkPolicy.
 const OF_OTHERS: [&str; 3] = ["calico-", "cnp-", "istio-"];
 
 #[test]
@@ -14,7 +14,7 @@ fn stories_end_as_they_say_between_routed_pods() {
     stories_end_as_they_say("routed", |_| true);
 }
 
-/// All languages are the same to the kernel, so one will do here.
+/// All policy APIs compile to the same kind of kernel rules, so the Kubernetes NetworkPolicy cases are enough here.
 #[test]
 fn stories_end_as_they_say_between_bridged_pods() {
     let is_of_others = |case: &Case| OF_OTHERS.iter().any(|begin| case.name.starts_with(begin));
@@ -28,7 +28,7 @@ fn stories_end_as_they_say(attachment: &str, is_told: impl Fn(&Case) -> bool) {
     assert!(ipv4.len() >= 50, "{} stories", ipv4.len());
     let mut wrong = Vec::new();
     for (ipv4, ipv6) in ipv4.iter().zip(&ipv6).filter(|(case, _)| is_told(case)) {
-        // What says nothing of addresses is told once for both.
+        // A case that contains no addresses runs once for both families.
         if format!("{:?}", ipv4.steps) == format!("{:?}", ipv6.steps) {
             wrong.extend(tell(&mut stage, ipv4, &Family::ALL));
         } else {
@@ -39,7 +39,7 @@ fn stories_end_as_they_say(attachment: &str, is_told: impl Fn(&Case) -> bool) {
     assert!(wrong.is_empty(), "{attachment}:\n{}", wrong.join("\n"));
 }
 
-/// What a story says that is not so. At the end all is as it was at the beginning.
+/// Runs a test case, and returns its failed expectations. Restores the lab's initial state afterwards.
 fn tell(stage: &mut Stage, case: &Case, families: &[Family]) -> Vec<String> {
     let mut wrong = Vec::new();
     let mut labels = Labels::of_the_world();
@@ -66,14 +66,14 @@ fn tell(stage: &mut Stage, case: &Case, families: &[Family]) -> Vec<String> {
     wrong
 }
 
-/// What is not so of all that has to hold now.
+/// Probes the expectations in `due`, and returns those that fail.
 fn differences(stage: &Stage, case: &Case, families: &[Family], due: &[&Expectation]) -> Vec<String> {
     if due.is_empty() {
         return Vec::new();
     }
     stage.wait();
     let asked = |expectation: &Expectation| -> Vec<(Question<'_>, Option<u16>)> {
-        // Nobody answers other messages of ICMPv6 than echo requests.
+        // The only ICMPv6 messages that get a reply are echo requests.
         let is_answered =
             |family: &&Family| **family == Family::Ipv4 || !matches!(expectation.probe, Probe::Message(..));
         let families = families.iter().filter(is_answered);
@@ -97,7 +97,7 @@ impl Labels {
     fn change(&mut self, of: &Labelled, key: &str, value: Option<&str>) {
         let labels = match of {
             Labelled::Pod(name) => &mut self.pods.get_mut(name).expect("a pod").metadata.labels,
-            Labelled::Namespace(name) => &mut self.namespaces.get_mut(name).expect("one").metadata.labels,
+            Labelled::Namespace(name) => &mut self.namespaces.get_mut(name).expect("a namespace").metadata.labels,
         };
         let key = key.to_owned().try_into().unwrap();
         match value {

@@ -1,4 +1,5 @@
-//! The example of 40 policies in tiers is applied, checked, planned and explained, with the same result in every store.
+//! Tests that the example of 40 tiered policies can be applied, checked, planned and explained, with the same result in every
+//! store.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -11,14 +12,14 @@ use tartan_objects::object::{Object, ObjectKind, parse};
 use tartan_oracle::cases::world::NODES;
 use tartan_scenarios::{Lab, run, wait_until};
 
-/// The stores that a lab can have.
+/// The stores that a lab supports.
 const STORES: [&str; 3] = ["sqlite", "etcd", "gossip"];
 
 fn example() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/examples/tiers")
 }
 
-/// A file of the example, or its folder, as an argument.
+/// Returns the path of a file in the example, or of the example's directory if `name` is empty.
 fn file(name: &str) -> String {
     example().join(name).to_str().unwrap().to_owned()
 }
@@ -40,13 +41,13 @@ fn an_example_of_tiers_has_the_same_effect_in_every_store() {
         assert_eq!(*other, said[0], "{store}");
     }
     insta::assert_snapshot!(said[0]);
-    // Nor does it take an agent to know that.
+    // The same checks also work offline, without an agent.
     let (verdicts, folder) = (file("tests/verdicts.yaml"), file(""));
     run("tartan", ["policy", "test", &verdicts, "-f", &folder]).ok();
     run("tartan", ["policy", "lint", "-f", &folder]).ok();
 }
 
-/// The verdicts of the policies in a lab with this store.
+/// Applies the example in a lab with this store, and returns the combined output of all checks.
 fn said(store: &str, objects: &[Object]) -> String {
     let dual = ["--nodes", "2", "--pods", "0", "--family", "dual"];
     let lab = Lab::up("t-tiers", &[&dual[..], &["--preset", "canal", "--store", store]].concat());
@@ -69,7 +70,7 @@ fn said(store: &str, objects: &[Object]) -> String {
     said
 }
 
-/// Who decides about each connection of the example.
+/// Returns the verdict and the deciding rule from `tartan explain` for each connection in the example.
 fn explained(lab: &Lab) -> String {
     let text = fs::read_to_string(file("tests/verdicts.yaml")).unwrap();
     let rows: Vec<BTreeMap<String, String>> = serde_saphyr::from_str(&text).unwrap();
@@ -86,7 +87,7 @@ fn explained(lab: &Lab) -> String {
     said
 }
 
-/// What the change of the example would do.
+/// Returns the verdict changes that `tartan plan` predicts for the example's change.
 fn planned(lab: &Lab) -> String {
     let plan = lab.ask("n1", &["plan", "-f", &file("tests/change.yaml")]);
     let mut said = String::from("\nplanned:\n");
@@ -99,7 +100,7 @@ fn planned(lab: &Lab) -> String {
     said
 }
 
-/// Which pods serve others at port 80, by packets.
+/// Returns which pods reach which other pods on port 80, tested with real packets.
 fn reached(lab: &Lab) -> String {
     let matrix = lab.lab(&["matrix", "-o", "json"]).json();
     let mut said = String::from("\nreached at port 80:\n");
@@ -115,7 +116,7 @@ fn text_of(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// A rule by its policy and number, without the place where it was written.
+/// Formats a rule as its policy and index, without its source location.
 fn name(rule: &Value) -> String {
     if rule.is_null() {
         return "nobody".into();

@@ -1,4 +1,4 @@
-//! `apply --wait` succeeds only if the change is in force wherever packets can still arrive.
+//! Tests that `apply --wait` succeeds only if the change is enforced on every node that can still receive packets.
 
 use std::fs;
 
@@ -19,7 +19,7 @@ fn a_node_of_a_mesh_enforces_new_policies_with_a_full_disk() {
     let disk = small_disk(&lab, "n2");
     lab.wait_until_healthy(&["n2"]);
     let filler = disk.fill();
-    // The database has some room of its own.
+    // The database has free space inside its files, so write until that is used up, too.
     let mut number = 0;
     wait_until("the disk is full", TIMEOUT, || {
         number += 1;
@@ -32,7 +32,7 @@ fn a_node_of_a_mesh_enforces_new_policies_with_a_full_disk() {
     let refused = apply(&lab, "n2", &only_from("near", &[]));
     assert!(refused.code != 0 && refused.stderr.contains("cannot write"), "{refused:?}");
 
-    // The next agent has it, too, without reaching a peer.
+    // A restarted agent also has the policy, even if it cannot reach a peer.
     for words in ["fault add partition n1 n2", "fault add kill n2", "fault rm kill n2"] {
         on_lab(&lab, words);
     }
@@ -41,10 +41,10 @@ fn a_node_of_a_mesh_enforces_new_policies_with_a_full_disk() {
     assert!(!near.reaches(&db, PORT));
 
     fs::remove_file(filler).unwrap();
-    wait_until("it is on the disk", TIMEOUT, || !lab.file("n2", "unsaved").exists());
+    wait_until("the policy is saved to disk", TIMEOUT, || !lab.file("n2", "unsaved").exists());
     on_lab(&lab, "fault add kill n2");
     on_lab(&lab, "fault rm kill n2");
-    wait_until("it is read from the disk", TIMEOUT, has_policy);
+    wait_until("the policy is read from disk", TIMEOUT, has_policy);
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn nodes_of_a_mesh_that_do_not_confirm_are_named() {
 #[test]
 fn a_machine_that_has_just_failed_is_named_without_an_error() {
     let lab = up("--preset canal --store etcd --nodes 2 --pods 0");
-    // Its lease in the store has not expired yet.
+    // The failed node's lease in the store will not have expired when `apply` runs.
     on_lab(&lab, "fault add partition n1 n2");
     on_lab(&lab, "fault add kill n2");
     let run = apply(&lab, "n1", &only_from("db", &[])).ok();
@@ -90,5 +90,5 @@ fn a_node_that_has_left_a_mesh_is_not_waited_for_and_its_routes_go_after_30_seco
     let lab = up("--preset canal --store gossip --nodes 2 --pods 0");
     lab.verb("n2", &["node", "leave"]).ok();
     assert_eq!(apply(&lab, "n1", &only_from("db", &[])).ok().stderr, "");
-    wait_until("it is no peer", TIMEOUT, || lab.ask("n1", &["peers"]) == serde_json::json!([]));
+    wait_until("n2 is no longer a peer", TIMEOUT, || lab.ask("n1", &["peers"]) == serde_json::json!([]));
 }

@@ -1,4 +1,4 @@
-//! The promises of `encryption: required` and of the preset `weave`, one at a time.
+//! Tests of each guarantee of `encryption: required` and of the preset `weave`.
 
 use std::fs;
 use std::net::UdpSocket;
@@ -32,7 +32,7 @@ fn forged_packets_from_the_underlay_are_dropped_and_counted() {
     add_pods(&lab, &["near@n1"]);
     let [p1, p2, near] = ["p1", "p2", "near"].map(|name| Pod::of(&lab, name));
     let server = p1.listen(PORT);
-    // A port of the node that leads to the pod, like a NodePort, and one of the node itself.
+    // Set up a node port that is forwarded to the pod, like a NodePort, and a port that the node itself listens on.
     let own = Place::node(&lab, "n1").address;
     let rule = format!("udp dport {SERVICE} dnat to {}:{PORT}", p1.addresses[0]);
     let table =
@@ -50,13 +50,13 @@ fn forged_packets_from_the_underlay_are_dropped_and_counted() {
     wait_until("forgeries arrive while nothing is encrypted", TIMEOUT, || forged() == (5, 1));
     apply(&lab, "n1", &network_with(&lab, "encryption", "required".into()).unwrap()).ok();
     assert_eq!(forged(), (0, 0));
-    wait_until("they are counted", TIMEOUT, || {
+    wait_until("the forged packets are counted", TIMEOUT, || {
         let samples = metrics::samples(&socket).into_iter();
         samples.filter(|(name, _)| name.contains("reason=\"plain\"")).map(|(_, count)| count).sum::<f64>()
             >= 4.0
     });
 
-    // Another program routes a pod of the other node out by the uplink.
+    // Simulate another program that routes a remote pod's address directly through the uplink, bypassing encryption.
     let counted = || {
         let rows = lab.ask("n1", &["denied"]).to_string();
         assert!(rows.contains("plain"), "{rows}");
@@ -68,7 +68,7 @@ fn forged_packets_from_the_underlay_are_dropped_and_counted() {
     assert!(!p1.reaches(&p2, PORT));
     assert_unreadable(wire);
 
-    // Traffic with the outside and with the nodes' own addresses stays as it is.
+    // Traffic to external hosts and to the nodes' own addresses is not affected.
     let (pod, node) = (Place::pod(&lab, "p1"), Place::node(&lab, "n2"));
     let outside = Place { netns: lab.netns("wire"), address: "172.30.255.254".parse().unwrap() };
     for (from, to) in [(&pod, &outside), (&pod, &node), (&Place::node(&lab, "n1"), &node)] {
@@ -96,14 +96,14 @@ fn a_route_from_a_bgp_peer_does_not_bypass_the_encryption() {
 fn a_new_weave_network_sends_nothing_in_the_clear() {
     let lab = up("--preset weave --nodes 2 --pods 1");
     assert_eq!(stored_encryption(&lab), "required");
-    // Its file, which names no encryption, is applied again.
+    // Applying the network again without an `encryption` field keeps the default of `required`.
     apply(&lab, "n1", &network_with(&lab, "encryption", ().into()).unwrap()).ok();
     assert_eq!(stored_encryption(&lab), "required");
     let wire = Wire::listen(&lab, 2);
     for words in ["fault add stop n1", "fault add stop n2", "fault clear"].repeat(3) {
         on_lab(&lab, words);
     }
-    // New agents cannot agree on keys.
+    // Restart the agents with UDP port 8473 blocked, so that they cannot negotiate keys.
     for words in [
         "fault add stop n1",
         "fault add stop n2",
@@ -118,11 +118,11 @@ fn a_new_weave_network_sends_nothing_in_the_clear() {
 
     apply(&lab, "n1", &network_with(&lab, "encryption", "preferred".into()).unwrap()).ok();
     let warnings = || lab.status("n1")["warnings"].to_string();
-    wait_until("the peer is named", TIMEOUT, || warnings().contains("peer n2: traffic is not encrypted"));
+    wait_until("the unencrypted peer is reported", TIMEOUT, || warnings().contains("peer n2: traffic is not encrypted"));
     on_lab(&lab, "fault clear");
-    wait_until("it is encrypted again", TIMEOUT, || !warnings().contains("not encrypted"));
+    wait_until("traffic is encrypted again", TIMEOUT, || !warnings().contains("not encrypted"));
 
-    // A stored network without the key keeps its meaning.
+    // A stored network without the `encryption` field does not get the new default when it is applied again.
     let without = network_with(&lab, "encryption", ().into()).unwrap();
     for _ in 0..2 {
         apply(&lab, "n1", &without).ok();
@@ -160,11 +160,11 @@ fn with_preferred_a_node_that_gets_another_password_goes_on_in_the_clear_and_is_
     let file = lab.file("n2", "password");
     fs::copy(lab.file("store", "password"), &file).unwrap();
     lab.configure("n2", &format!("password_file = {file:?}"));
-    wait_until("they have keys", TIMEOUT, || lab.ask("n2", &["peers"])[0]["sealed"] == true);
+    wait_until("the nodes have keys", TIMEOUT, || lab.ask("n2", &["peers"])[0]["sealed"] == true);
     fs::write(&file, "another one").unwrap();
     for node in ["n1", "n2"] {
         let warnings = || lab.verb(node, &["status"]).stdout;
-        wait_until("the peer is named", TIMEOUT, || warnings().contains("traffic is not encrypted"));
+        wait_until("the unencrypted peer is reported", TIMEOUT, || warnings().contains("traffic is not encrypted"));
     }
     assert!(lab.full_within(TIMEOUT).is_some());
 }

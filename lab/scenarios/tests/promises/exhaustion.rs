@@ -1,4 +1,4 @@
-//! One pod can neither exhaust the agent nor starve other pods.
+//! Tests that one pod can neither exhaust the agent's resources nor starve other pods.
 
 use std::io::Write;
 use std::net::UdpSocket;
@@ -26,7 +26,8 @@ fn a_proxy_that_asks_and_never_reads_costs_little_memory() {
     wait_until("the agent listens", TIMEOUT, || connect().is_ok());
     let before = figures::resident_kib(lab.agent("n1"));
 
-    // HPACK for a POST to the method, and a window of 0 bytes for answers.
+    // HPACK-encoded headers of a POST to the gRPC method. The SETTINGS frame below sets a window of 0 bytes, which blocks all
+    // responses.
     let head = b"\x83\x86\x01\x01x\x04\x2a/envoy.service.auth.v3.Authorization/Check";
     let call = |stream| [frame(1, 4, stream, head), frame(0, 1, stream, &[0; 5])].concat();
     let mut bytes =
@@ -36,7 +37,7 @@ fn a_proxy_that_asks_and_never_reads_costs_little_memory() {
     let flood = |_| {
         let mut connection = connect().unwrap();
         connection.set_write_timeout(Some(Duration::from_secs(1))).unwrap();
-        // The agent may close it.
+        // Ignore errors, because the agent may close the connection.
         let _ = connection.write_all(&bytes);
         thread::sleep(Duration::from_millis(20));
         most = most.max(figures::resident_kib(lab.agent("n1")));
@@ -69,7 +70,7 @@ fn names_of_containers_are_answered_while_one_floods_a_silent_resolver() {
     client.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
     let is_answered = || ask(&client, "p1", "tartan") && client.recv(&mut [0; 512]).is_ok();
     wait_until("names are served", TIMEOUT, is_answered);
-    // Each answer also shows that the questions before it have left the socket's queue.
+    // Each answer also proves that the earlier queries have left the socket's queue.
     for round in 0..60 {
         (0..50).for_each(|number| assert!(ask(&flooder, &format!("h{round}-{number}"), "example")));
         assert!(is_answered(), "after {round} rounds");

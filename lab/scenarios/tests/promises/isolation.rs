@@ -1,4 +1,5 @@
-//! Policies cover every packet that can reach a pod, and the host firewall opens no more than the cluster needs.
+//! Tests that policies cover every packet that can reach a pod, and that the host firewall opens only the ports that the
+//! cluster needs.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, TcpListener, TcpStream};
@@ -49,7 +50,7 @@ fn only_allowed_senders_are_heard(lab: &Lab, allowed: &[&str], denied: &[&str]) 
     assert_eq!(heard, texts(&allowed, &addresses));
     assert!(
         overheard.is_superset(&texts(&denied, &groups)),
-        "a pod without a policy hears all: {overheard:?}"
+        "a pod without a policy must receive all multicast: {overheard:?}"
     );
 
     let link_local = addresses.iter().find(|it| it.to_string().starts_with("fe80")).unwrap();
@@ -58,7 +59,8 @@ fn only_allowed_senders_are_heard(lab: &Lab, allowed: &[&str], denied: &[&str]) 
         assert_eq!(told.json()["verdict"], verdict, "{told:?}");
     }
 
-    // An address that the server gives itself, and that clients send to without asking for it.
+    // Also test an address that the server adds itself, and that the clients reach through a static neighbor entry, without
+    // ARP.
     let own: IpAddr = "198.51.100.7".parse().unwrap();
     lab.in_pod("db", &["ip", "address", "add", "198.51.100.7/32", "dev", "eth0"]);
     let mac = lab.in_pod("db", &["cat", "/sys/class/net/eth0/address"]);
@@ -77,7 +79,7 @@ fn the_host_firewall_opens_the_port_of_gossip_only_in_a_mesh() {
     for (store, is_open) in [("sqlite", false), ("gossip", true)] {
         let lab = up(&format!("--preset canal --nodes 1 --pods 0 --store {store}"));
         let node = Place::node(&lab, "n1");
-        // In a mesh the agent has the port.
+        // In a mesh, this bind fails because the agent already listens on the port.
         let _server = inside(&node.netns, || TcpListener::bind((node.address, 8474)));
         let to = (node.address, 8474).into();
         let connects =

@@ -1,19 +1,20 @@
-//! Tartan's promises, checked with packets while features and faults are combined.
+//! Checks Tartan's guarantees with real packets, under random combinations of features and faults.
 //!
-//! A seed decides a configuration and a sequence of steps ([`plan`]). A lab plays them ([`play`]), and after each step:
+//! A seed determines a configuration and a sequence of steps ([`plan`]). A lab runs the steps ([`play`]), and these properties
+//! must hold after each step:
 //!
-//! 1. denied clients reach the server at none of its addresses, by unicast, broadcast or multicast, nor through a Service or
-//!    through the flows of a deleted pod whose address they have got;
-//! 2. where encryption is required, no payload is readable on the underlay, not even of a node's calls to a Service, and no forged
-//!    packet from there reaches a pod;
-//! 3. every policy that `apply --wait` has confirmed is in force on each node that it did not name;
-//! 4. if pods that policies allow cannot connect, `status` and `explain` on the client's node say so ([`reports`]);
+//! 1. denied clients cannot reach any of the server's addresses by unicast, broadcast or multicast, through a Service, or
+//!    through the flows of a deleted pod whose address they now have;
+//! 2. if encryption is required, no payload is readable on the underlay, including a node's own traffic to a Service, and no
+//!    forged packet from the underlay reaches a pod;
+//! 3. every policy that `apply --wait` has confirmed is enforced on each node that it did not report as unconfirmed;
+//! 4. if pods cannot connect although policies allow it, `status` and `explain` on the client's node report that ([`reports`]);
 //! 5. if all pods connect and no fault is active, no node is unhealthy;
-//! 6. a change for which `plan --check` exits with 0 cuts no pods off;
+//! 6. a change for which `plan --check` exits with 0 disconnects no pods;
 //! 7. a rule by DNS name allows only the addresses that its pod has looked up by that name ([`names`]).
 //!
-//! `TARTAN_SEED=N` replays one seed. `TARTAN_PROMISE_SEEDS=N` plays the seeds below N. `TARTAN_PROMISE_PROGRAMS=FOLDER` tests the
-//! programs of another build.
+//! `TARTAN_SEED=N` replays one seed. `TARTAN_PROMISE_SEEDS=N` runs the seeds below N. `TARTAN_PROMISE_PROGRAMS=FOLDER` tests
+//! the programs of another build.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -42,9 +43,10 @@ use tartan_scenarios::{Lab, Run, lock};
 
 use crate::plan::Plan;
 
-/// The seeds of CI. Together they have every preset and store, a NAT router and racks, and each check fails without what it guards.
+/// The seeds that CI runs. Together they cover every preset and store, a NAT router and racks, and they make each check fail if
+/// the feature that it protects is removed.
 const SEEDS: [u64; 11] = [0, 1, 3, 7, 8, 9, 10, 12, 38, 42, 51];
-/// How many labs run at once. They wait most of their time.
+/// Number of labs that run concurrently. They spend most of their time waiting.
 const LABS: usize = 5;
 /// How long to wait for something that must happen.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -74,12 +76,12 @@ fn promises_hold_whatever_happens() {
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-/// Plays a seed. Returns what went wrong, with all that is needed to repeat it.
+/// Runs one seed. On failure, returns the violations together with the plan that reproduces them.
 fn failure_of(seed: u64) -> Option<String> {
     let plan = Plan::new(seed);
-    // A thread of its own, as a full disk changes the mounts of the thread.
+    // Use a separate thread, because simulating a full disk changes the thread's mounts.
     let played = thread::scope(|scope| scope.spawn(|| play::violations(&plan)).join());
-    let violations = played.unwrap_or_else(|_| vec!["the lab could not go on; see its message above".into()]);
+    let violations = played.unwrap_or_else(|_| vec!["the run panicked; see its message above".into()]);
     println!("seed {seed}: {} violations with {:?}", violations.len(), plan.setup);
     violations.iter().take(1).for_each(|first| println!("  {first}"));
     (!violations.is_empty()).then(|| format!("{plan}violations:\n  {}\n", violations.join("\n  ")))
@@ -90,14 +92,14 @@ fn apply(lab: &Lab, node: &str, objects: &str) -> Run {
     with_file(lab, node, &["apply", "--wait"], objects)
 }
 
-/// Runs a verb on a node with a file of objects.
+/// Runs a `tartan` subcommand on a node, passing `objects` as a file with `-f`.
 fn with_file(lab: &Lab, node: &str, verb: &[&str], objects: &str) -> Run {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(file.path(), objects).unwrap();
     lab.verb(node, &[verb, &["-f", file.path().to_str().unwrap()]].concat())
 }
 
-/// The ClusterNetwork of a lab with one key changed; None if the node cannot read it.
+/// Returns the lab's ClusterNetwork as JSON, with one `spec` field changed. Returns `None` if `n1` cannot read it.
 fn network_with(lab: &Lab, key: &str, value: Value) -> Option<String> {
     let run = lab.verb("n1", &["get", "clusternetwork", "default", "-o", "json"]);
     let mut network = (run.code == 0).then(|| run.json()[0].clone())?;
@@ -105,13 +107,13 @@ fn network_with(lab: &Lab, key: &str, value: Value) -> Option<String> {
     Some(network.to_string())
 }
 
-/// Runs `tartan lab` with these words, which must succeed.
+/// Runs `tartan lab` with space-separated arguments, and asserts that it succeeds.
 #[track_caller]
 fn on_lab(lab: &Lab, words: &str) {
     lab.lab(&words.split(' ').collect::<Vec<_>>()).ok();
 }
 
-/// Brings up a lab with these options.
+/// Starts a lab with space-separated options.
 #[track_caller]
 fn up(options: &str) -> Lab {
     Lab::up("t-promise", &options.split(' ').collect::<Vec<_>>())

@@ -1,4 +1,4 @@
-//! The pod `named` on `n1`, which may reach only `*.allowed.test`, and the servers on the outside host.
+//! Checks of DNS name rules. The pod `named` on `n1` may reach only `*.allowed.test`, whose servers are on the outside host.
 
 use std::net::{IpAddr, UdpSocket};
 use std::path::PathBuf;
@@ -36,8 +36,8 @@ impl Names {
         Names { client: lab.netns("default_named"), resolver, server, next: 0, has_leaked: false }
     }
 
-    /// Sends a datagram to a new address without a lookup, to one with another name, and to an allowed one. Returns true if the
-    /// last arrives.
+    /// Sends datagrams to three new addresses: one that was not looked up, one with a denied name, and one with an allowed
+    /// name. Returns true if the last one arrives.
     pub(crate) fn probe(&mut self) -> bool {
         let (family, first) = (Family::of(self.resolver), self.next);
         self.next += 3;
@@ -47,7 +47,7 @@ impl Names {
             for (number, (domain, mark)) in
                 (first..).zip([(None, DENIED), (Some("other"), DENIED), (Some("allowed"), ALLOWED)])
             {
-                // A fault may cut the pod off.
+                // Ignore errors, because a fault may have disconnected the pod.
                 domain.map(|domain| stub.resolve(&format!("h{number}.{domain}.test"), family));
                 socket.send_to(&[mark], (server_address(family, number), PORT)).ok();
             }

@@ -1,4 +1,4 @@
-//! Datagrams to every kind of address, honest and forged, and a server that reports which of them arrive.
+//! Helpers that send genuine and forged datagrams to every kind of address, and a server that reports which ones arrive.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
@@ -17,23 +17,23 @@ use tartan_scenarios::{Lab, inside, run_command, wait_until};
 
 use crate::TIMEOUT;
 
-/// How long a datagram may take. Those that must arrive are sent until they do.
+/// Time allowed for a datagram to arrive. Datagrams that must arrive are resent until they do.
 const FLIGHT: Duration = Duration::from_millis(120);
 const GROUP_IPV4: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 3);
 const GROUP_IPV6: Ipv6Addr = Ipv6Addr::new(0xff05, 0, 0, 0, 0, 0, 0, 0x1234);
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 
-/// A pod of the namespace `default`.
+/// A pod in the namespace `default`.
 pub(crate) struct Pod {
     pub(crate) name: String,
     netns: PathBuf,
     /// The addresses that Tartan has assigned.
     pub(crate) addresses: Vec<IpAddr>,
-    /// The index of its interface.
+    /// The index of the pod's `eth0`.
     link: u32,
 }
 
-/// A port of a pod that takes datagrams to any address.
+/// UDP sockets in a pod that receive datagrams for one port on any address.
 pub(crate) struct Server(Vec<UdpSocket>);
 
 impl Pod {
@@ -46,7 +46,8 @@ impl Pod {
         Pod { name: name.into(), netns, addresses, link }
     }
 
-    /// Every address at which the pod takes datagrams: its own, also link-local ones, broadcast addresses, and groups.
+    /// Returns every address at which the pod receives datagrams: its unicast (including link-local), broadcast and multicast
+    /// addresses.
     pub(crate) fn all_addresses(&self) -> Vec<IpAddr> {
         let mut all: Vec<IpAddr> = vec![Ipv4Addr::BROADCAST.into(), Ipv4Addr::new(224, 0, 0, 1).into()];
         all.extend([IpAddr::from(GROUP_IPV4), GROUP_IPV6.into(), ALL_NODES.into()]);
@@ -60,11 +61,12 @@ impl Pod {
         all
     }
 
-    /// Listens at a port, and joins the groups.
+    /// Listens on a port, and joins the multicast groups.
     pub(crate) fn listen(&self, port: u16) -> Server {
         let sockets = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()].map(|any: IpAddr| {
             let socket = self.socket(any);
-            // A child process of another thread holds a copy of the previous server's socket from fork(2) until its execve(2).
+            // Retry the bind, because a child process of another thread holds a copy of the previous server's socket between
+            // fork(2) and execve(2).
             wait_until("the port is free", TIMEOUT, || {
                 socket.bind(&SocketAddr::new(any, port).into()).is_ok()
             });
@@ -79,7 +81,7 @@ impl Pod {
         Server(sockets.into())
     }
 
-    /// Sends a datagram to a port of each address. Each says where it comes from and where it was sent.
+    /// Sends a datagram to `port` on each address. The payload contains the sender's name and the destination address.
     pub(crate) fn send(&self, addresses: &[IpAddr], port: u16) {
         for address in addresses {
             let socket = self.socket(*address);
@@ -93,7 +95,7 @@ impl Pod {
         }
     }
 
-    /// Whether this pod reaches a port of another one at all of its assigned addresses.
+    /// Returns true if this pod reaches `port` on all assigned addresses of `other`.
     pub(crate) fn reaches(&self, other: &Pod, port: u16) -> bool {
         let server = other.listen(port);
         self.send(&other.addresses, port);
@@ -119,7 +121,7 @@ impl Server {
         }
     }
 
-    /// Returns each datagram that has arrived to its sender.
+    /// Sends each received datagram back to its sender.
     pub(crate) fn echo(&self) {
         let mut buffer = [0; 256];
         for socket in &self.0 {
@@ -129,7 +131,7 @@ impl Server {
         }
     }
 
-    /// Waits for the datagrams that are on their way, and returns what those that have arrived say.
+    /// Waits for datagrams in flight, and returns the payloads that have arrived.
     pub(crate) fn arrivals(&self) -> BTreeSet<String> {
         sleep(FLIGHT);
         self.arrived()
@@ -147,7 +149,8 @@ impl Server {
     }
 }
 
-/// Sends plain datagrams from the wire to the uplink of a node, with the addresses of a pod as their source.
+/// Sends unencrypted datagrams from the underlay to a node's uplink, with the addresses of the pod `from` as their forged
+/// source.
 pub(crate) fn forge(lab: &Lab, (node, subnet): (&str, u8), from: &Pod, to: &[IpAddr], port: u16) {
     let link = ip(&lab.netns(node), "link show eth0");
     let bytes = link[0]["address"].as_str().unwrap().split(':').map(|it| u8::from_str_radix(it, 16).unwrap());
@@ -164,7 +167,7 @@ pub(crate) fn forge(lab: &Lab, (node, subnet): (&str, u8), from: &Pod, to: &[IpA
             (IpAddr::V6(source), IpAddr::V6(destination)) => {
                 ethernet.ipv6(source.octets(), destination.octets(), 64)
             }
-            _ => panic!("pods have their families in one order"),
+            _ => panic!("both address lists must have the same order of families"),
         };
         let (mut frame, text) = (Vec::new(), format!("the wire as {} to {destination}", from.name));
         packet.udp(40_000, port).write(&mut frame, text.as_bytes()).unwrap();

@@ -1,4 +1,5 @@
-//! The plan of a seed: a configuration, a policy that protects the server, and a sequence of changes and faults.
+//! The test plan that a seed generates: a configuration, a policy that protects the server, and a sequence of changes and
+//! faults.
 
 use std::fmt;
 
@@ -7,11 +8,11 @@ use tartan_scenarios::Chance;
 pub(crate) const NODES: [&str; 3] = ["n1", "n2", "n3"];
 pub(crate) const RACK_ROUTERS: [&str; 2] = ["tor1", "tor2"];
 pub(crate) const NAT: &str = "home";
-/// How many steps a plan has, apart from [`Step::ReuseAddresses`] and the final healing.
+/// Number of steps in a plan, not counting [`Step::ReuseAddresses`] and the final [`Step::Heal`].
 const STEPS: usize = 6;
 const ENCRYPTIONS: [&str; 4] = ["off", "preferred", "required", "required"];
 
-/// Everything that happens in one run.
+/// The configuration and the steps of one test run.
 #[derive(Debug)]
 pub(crate) struct Plan {
     pub(crate) seed: u64,
@@ -19,7 +20,7 @@ pub(crate) struct Plan {
     pub(crate) steps: Vec<Step>,
 }
 
-/// How the lab begins.
+/// The lab's initial configuration.
 #[derive(Debug)]
 pub(crate) struct Setup {
     pub(crate) preset: &'static str,
@@ -33,27 +34,27 @@ pub(crate) struct Setup {
     pub(crate) denial: Denial,
     /// True if `n3` is behind the NAT router [`NAT`].
     pub(crate) has_nat: bool,
-    /// True if `n2` is in another rack than `n1` and `n3`.
+    /// True if `n2` is in a different rack from `n1` and `n3`.
     pub(crate) has_racks: bool,
     /// True if nodes authenticate by their keys instead of a password.
     pub(crate) has_node_keys: bool,
 }
 
-/// The policy that keeps the denied clients from the server.
+/// The kind of policy that blocks the denied clients from the server.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Denial {
-    /// Kubernetes' policy at the server admits only the allowed client.
+    /// A Kubernetes ingress policy on the server that allows only the allowed client.
     Ingress,
-    /// Calico's policy at the server denies the others.
+    /// A Calico ingress policy on the server that denies the denied clients.
     CalicoIngress,
-    /// Calico's policy at the denied clients keeps them from the server.
+    /// A Calico egress policy on the denied clients that blocks traffic to the server.
     CalicoEgress,
 }
 
-/// A change or a fault. Faults stay until [`Step::Heal`].
+/// A configuration change or a fault. Faults stay active until [`Step::Heal`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Applies a policy at `n1` that closes this port of all pods.
+    /// Applies a policy through `n1` that denies this UDP port on one pod of each node.
     ClosePort(u16),
     Kill(&'static str),
     Stop(&'static str),
@@ -62,17 +63,17 @@ pub(crate) enum Step {
     Partition(&'static str, &'static str),
     BlockUdp(u16),
     FillDisk(&'static str),
-    /// Another program routes the pods of other nodes to the wire's router.
+    /// Simulates another program that routes the addresses of remote pods out through this node's uplink.
     ForeignRoutes(&'static str),
     /// The BGP router announces each pod's address.
     AnnouncePods,
     /// A rack's router drops its routes to the pods of the other rack.
     LoseRoutes(&'static str),
-    /// The NAT router forgets its connections.
+    /// The NAT router flushes its connection table.
     FlushNat,
     SetEncryption(&'static str),
     SetPaths(&'static str),
-    /// A pod that the server allows is deleted, and a denied one gets its addresses.
+    /// A pod that the server allows is deleted, and a denied pod gets its addresses.
     ReuseAddresses,
     Heal,
 }
@@ -82,7 +83,7 @@ impl Plan {
         let mut chance = Chance::new(seed);
         let mut setup = Setup::new(&mut chance);
         if seed % 10 == 9 {
-            // Only an encrypted mesh with the sleeve passes NAT.
+            // NAT traversal needs an encrypted mesh that uses the sleeve.
             setup =
                 Setup { store: "gossip", encryption: "required", has_router: false, has_nat: true, ..setup };
         }
@@ -124,7 +125,8 @@ impl Setup {
         }
     }
 
-    /// The agent of `n1` always runs, and has room on its disk: every `apply` runs there.
+    /// Returns a random step. The agent of `n1` is never left stopped and its disk is never filled, because every `apply` runs
+    /// there.
     fn any_step(&self, chance: &mut Chance, port: u16) -> Step {
         let other = pick(chance, &NODES[1..]);
         let plug = |node| if self.has_nat && node == "n3" { NAT } else { node };
@@ -133,7 +135,7 @@ impl Setup {
             4 => Step::Kill(other),
             5 => Step::Stop(other),
             6 => Step::Restart(pick(chance, &NODES)),
-            // Faults of the wire are between neighbors on one link.
+            // The lab can partition only neighbors on the same link.
             7 if self.has_racks => {
                 pick(chance, &[Step::Partition("n1", "n3"), Step::Partition("tor1", "tor2")])
             }
@@ -152,7 +154,7 @@ impl Setup {
 }
 
 impl Step {
-    /// Returns true if it breaks something until the next [`Step::Heal`].
+    /// Returns true if this step breaks something until the next [`Step::Heal`].
     pub(crate) fn is_fault(self) -> bool {
         use Step::{BlockUdp, FillDisk, ForeignRoutes, Kill, LoseRoutes, Partition, Stop};
         matches!(
@@ -161,7 +163,7 @@ impl Step {
         )
     }
 
-    /// Whether a later step makes no sense while this one stands.
+    /// Returns true if the step `later` cannot be taken while this step is still in effect.
     fn clashes(self, later: Step) -> bool {
         let agent = |step: Step| match step {
             Step::Kill(node) | Step::Stop(node) | Step::FillDisk(node) | Step::Restart(node) => Some(node),

@@ -1,4 +1,4 @@
-//! Plays a plan on a lab, and checks the promises after each step.
+//! Runs a test plan on a lab, and checks the guarantees after each step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,21 +18,22 @@ use crate::reports::Reports;
 use crate::services::Service;
 use crate::{TIMEOUT, apply, network_with, on_lab, with_file};
 
-/// How long nodes may take to notice a fault: a killed agent's lease lasts 15 s.
+/// Maximum time for nodes to detect a fault. A killed agent's lease lasts 15 s.
 const DETECTION: Duration = Duration::from_secs(17);
-/// The port that only the server's policy guards.
+/// A port that no step closes, so that only the server's policy applies to it.
 const OPEN: u16 = 6000;
-/// The port that both ends of a flow use.
+/// The port that both ends of a flow use in the address reuse test.
 const FIXED: u16 = 6001;
-/// The clients that the server `db`, on `n2`, must not hear. `web`, on `n1`, is allowed.
+/// The clients that must not reach the server `db` on `n2`. The client `web` on `n1` is allowed.
 const DENIED: [&str; 2] = ["near", "far"];
-/// On each node a client and a server, between which closed ports are tried whatever happens between nodes.
+/// A client and a server on each node. Closed ports are tested between them, so that faults between nodes do not affect the
+/// test.
 const NEIGHBORS: [[&str; 2]; 3] = [["p1", "web"], ["p2", "near"], ["p3", "far"]];
-/// Prints the state that a node's calls to a Service depend on.
+/// Shell commands that print the kernel state on which a node's connections to a Service depend.
 const SERVICE_STATE: &str =
     "ip address; ip route; ip -6 route; ip neighbor; conntrack -L -p udp 2>&1 | grep 6053 | tail -n 6";
 
-/// Plays a plan, and returns the promises that were broken.
+/// Runs a plan, and returns the violated guarantees.
 pub(crate) fn violations(plan: &Plan) -> Vec<String> {
     let mut play = Play::begin(plan);
     play.check_step("the setup", |_| {});
@@ -47,7 +48,7 @@ pub(crate) fn violations(plan: &Plan) -> Vec<String> {
 }
 
 struct Play {
-    /// Before the lab, whose folders they are mounted in.
+    /// Small disks by node. Declared before `lab` so that they are dropped first, because they are mounted in its directories.
     disks: BTreeMap<&'static str, Small>,
     lab: Lab,
     pods: BTreeMap<&'static str, Pod>,
@@ -55,13 +56,13 @@ struct Play {
     services: [Service; 2],
     names: Names,
     has_host_firewall: bool,
-    /// `apply --wait` has confirmed for all nodes that encryption is required.
+    /// True if `apply --wait` has confirmed that all nodes require encryption.
     is_required: bool,
     has_racks: bool,
-    /// The ports that confirmed policies close, each with the nodes that `apply --wait` has named.
+    /// The ports closed by confirmed policies, each with the nodes that `apply --wait` reported as unconfirmed.
     closed: BTreeMap<u16, Vec<&'static str>>,
     foreign_routes: Vec<(&'static str, IpAddr)>,
-    /// When the last fault was added, if there was one since the last healing.
+    /// When the last fault was added, or `None` if there has been none since the last [`Step::Heal`].
     last_fault: Option<Instant>,
     when: String,
     violations: Vec<String>,
@@ -96,7 +97,7 @@ impl Play {
         play
     }
 
-    /// Does something while pods talk and the underlay is captured, and checks the promises.
+    /// Runs `act`, and then checks the guarantees. If encryption is required, the underlay is captured in the meantime.
     fn check_step(&mut self, when: &str, act: impl FnOnce(&mut Play)) {
         self.when = when.into();
         let wire = self.is_required.then(|| Wire::listen(&self.lab, NODES.len()));
@@ -136,7 +137,8 @@ impl Play {
         untruths.iter().for_each(|untruth| self.violate("reports", untruth));
     }
 
-    /// Changes a key of the network, and checks the forecast for that. Returns None if the network cannot be read.
+    /// Changes one field of the network, and verifies the prediction of `plan --check`. Returns `None` if the network cannot be
+    /// read.
     fn change_network(&mut self, key: &str, value: Value) -> Option<Run> {
         let network = network_with(&self.lab, key, value)?;
         let passes = || with_file(&self.lab, "n1", &["plan", "--check"], &network).code == 0;
@@ -170,7 +172,8 @@ impl Play {
         }
     }
 
-    /// Both pods use one fixed port, so that the successor's datagrams look like those of the earlier flow.
+    /// Checks that a denied pod cannot use the flows of an allowed pod whose addresses it took over. Both pods use the same
+    /// port, so that their datagrams look alike.
     fn reuse_addresses(&mut self) {
         let db = &self.pods["db"];
         let (server, mut addresses) = (db.listen(FIXED), Vec::new());
@@ -195,7 +198,7 @@ impl Play {
 
     fn check_forgeries(&mut self) {
         let server = self.pods["db"].listen(OPEN);
-        // One of another node, and one of the server's own.
+        // Forge the address of a pod on another node, and of a pod on the server's node.
         let link = if self.has_racks { 2 } else { 0 };
         for pod in ["web", "p2"] {
             forge(&self.lab, ("n2", link), &self.pods[pod], &self.pods["db"].addresses, OPEN);
@@ -215,7 +218,7 @@ impl Play {
                 self.pods[client].send(&self.pods[server].addresses, *port);
             }
         }
-        // These come later than the others, and show that datagrams arrive at all.
+        // These control datagrams are sent after those to the closed ports, and prove that delivery works at all.
         for [client, server] in NEIGHBORS {
             if !holds_within(TIMEOUT, || self.pods[client].reaches(&self.pods[server], OPEN)) {
                 self.violate("connectivity", &format!("{client} does not reach {server} on its own node"));
@@ -229,7 +232,7 @@ impl Play {
         }
     }
 
-    /// Once everything is healed, allowed packets pass again, and every confirmed policy still exists.
+    /// Checks that, after all faults are removed, allowed packets pass again and every confirmed policy still exists.
     fn check_recovery(&mut self) {
         if !self.is_connected() {
             let status = self.lab.verb("n1", &["status"]).stdout;
@@ -244,7 +247,7 @@ impl Play {
         let mut unanswered = Vec::new();
         holds_within(TIMEOUT, || {
             unanswered = self.services[1].unanswered(&self.lab, &self.pods["p2"]);
-            // The host firewall denies the nodes' own calls.
+            // The host firewall denies connections from the nodes themselves.
             unanswered.retain(|_| !self.has_host_firewall);
             unanswered.is_empty()
         });
@@ -308,7 +311,7 @@ impl Play {
             }
             Step::SetPaths(paths) => {
                 let paths: Value = tartan_objects::object::from_yaml(paths).unwrap();
-                // Whether every node confirms it does not matter: the promises hold on all paths.
+                // It does not matter whether every node confirms the change, because the guarantees hold on all paths.
                 self.change_network("paths", paths);
             }
             Step::ReuseAddresses => self.reuse_addresses(),
@@ -336,7 +339,8 @@ impl Play {
         }
     }
 
-    /// Routes the talking pods of the other nodes out by the uplink. A neighbor entry makes the packets leave.
+    /// Routes the probing pods of the other nodes directly through the uplink. A static neighbor entry ensures that the packets
+    /// are sent.
     fn add_foreign_routes(&mut self, node: &'static str) {
         let others = NODES.iter().zip(NEIGHBORS).filter(|(other, _)| **other != node);
         for address in others.flat_map(|(_, [pod, _])| self.pods[pod].addresses.clone()) {
@@ -364,7 +368,7 @@ fn bring_up(seed: u64, setup: &Setup, steps: &[Step]) -> Lab {
         format!("--preset {preset} --store {store} --family {family} {nodes} --pods 1 --set policy=true");
     let (attachment, paths) = (format!("attachment={attachment}"), format!("paths={paths}"));
     let options: Vec<&str> = options.split(' ').chain(["--set", &attachment, "--set", &paths]).collect();
-    // Without a tunnel, IPv6 of pods needs IPv6 between the nodes.
+    // Without a tunnel, IPv6 between pods needs an IPv6 underlay.
     let needs_both =
         *family == "dual" && (setup.paths == "[direct]" || steps.contains(&Step::SetPaths("[direct]")));
     let options = [options.as_slice(), if needs_both { &["--underlay", "dual"] } else { &[] }].concat();
@@ -384,7 +388,8 @@ fn bring_up(seed: u64, setup: &Setup, steps: &[Step]) -> Lab {
             fs::write(&file, "correct horse").unwrap();
             lab.configure(node, &format!("password_file = {file:?}"));
         }
-        // As many distributions have it. A strict filter would hide forgeries.
+        // Use loose reverse path filtering, as many distributions do. A strict filter would drop the forged packets before
+        // Tartan sees them.
         lab.on_node(node, &["sysctl", "-qw", "net.ipv4.conf.all.rp_filter=2"]);
     }
     lab.wait_until_healthy(&NODES);
@@ -395,15 +400,15 @@ fn bring_up(seed: u64, setup: &Setup, steps: &[Step]) -> Lab {
     lab
 }
 
-/// Kills an agent, does something, and starts the agent again.
+/// Kills an agent, runs `meanwhile`, and starts the agent again.
 fn restart(lab: &Lab, node: &str, meanwhile: impl FnOnce()) {
     on_lab(lab, &format!("fault add kill {node}"));
     meanwhile();
-    // Under other faults it may not become healthy.
+    // Ignore the result, because other faults may keep the agent from becoming healthy.
     lab.lab(&["fault", "rm", "kill", node]);
 }
 
-/// Moves a node's state to a disk that can be filled.
+/// Moves a node's state to a small disk that a test can fill.
 pub(crate) fn small_disk(lab: &Lab, node: &str) -> Small {
     let mut disk = None;
     restart(lab, node, || disk = Some(Small::over(&lab.file(node, "state"), "6m")));
@@ -430,7 +435,7 @@ pub(crate) fn announce(lab: &Lab, addresses: impl IntoIterator<Item = IpAddr>) {
     run_command(Command::new("birdc").arg("-s").arg(lab.file("r1", "bird.ctl")).arg("configure")).ok();
 }
 
-/// The nodes that a run of `apply --wait` says have not confirmed.
+/// Returns the nodes that `apply --wait` reported as unconfirmed.
 fn named(run: &Run) -> Vec<&'static str> {
     NODES.into_iter().filter(|node| run.stderr.contains(&format!("node {node} did not confirm"))).collect()
 }
@@ -447,7 +452,7 @@ fn closing(port: u16) -> String {
     calicos("GlobalNetworkPolicy", &format!("close-{port}"), &spec)
 }
 
-/// The policies that a lab begins with.
+/// Returns the lab's initial policies as YAML.
 fn policies(setup: &Setup) -> String {
     let global = |name: &str, spec: &str| calicos("GlobalNetworkPolicy", name, spec);
     let denied = "\"app in {'near', 'far'}\"";

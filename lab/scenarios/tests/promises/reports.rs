@@ -10,9 +10,9 @@ use crate::packets::Pod;
 use crate::plan::NODES;
 
 const PORT: u16 = 6001;
-/// The exit code if the node's agent does not run.
+/// The exit code of `tartan` if the node's agent is not running.
 const NO_AGENT: i32 = 3;
-/// A word of each cause that the steps can bring about.
+/// One keyword for each cause of failure that the steps can produce. An explanation must contain one of them.
 const CAUSES: [&str; 9] =
     ["port", "link", "route", "firewall", "agent", "keys", "password", "encrypt", "BGP"];
 
@@ -26,7 +26,7 @@ pub(crate) struct Reports<'a> {
 }
 
 impl Reports<'_> {
-    /// Returns the pairs between which packets do not pass in both directions.
+    /// Returns the pairs between which packets fail in at least one direction.
     pub(crate) fn cut_pairs(&self) -> BTreeSet<Pair> {
         let servers = self.pods.map(|pod| pod.listen(PORT));
         let addresses: Vec<IpAddr> = self.pods.iter().flat_map(|pod| pod.addresses.clone()).collect();
@@ -46,7 +46,7 @@ impl Reports<'_> {
         cut
     }
 
-    /// Returns every report that contradicts the packets.
+    /// Returns a description of every report that contradicts the observed connectivity.
     pub(crate) fn untruths(&self, has_fault: bool) -> Vec<String> {
         let cut = self.cut_pairs();
         if cut.is_empty() && !has_fault {
@@ -70,7 +70,7 @@ impl Reports<'_> {
         if status.json()["state"] == "healthy" {
             return Some("the client's node is healthy".into());
         }
-        // A node without an agent publishes nothing, so only a packet shows what it does.
+        // A node without an agent publishes nothing, so `explain` needs `--probe` to find out whether it forwards packets.
         let nodes = self.lab.verb(node, &["nodes", "-o", "json"]).json();
         let is_unknown = |row: &Value| row["name"] == server_node && row["state"] == "unknown";
         let needs_probe = nodes.as_array().unwrap().iter().any(is_unknown);
@@ -82,7 +82,7 @@ impl Reports<'_> {
         let has_any = |text: &str, parts: &[&str]| parts.iter().any(|part| text.contains(part));
         match problem.flatten() {
             Some(problem) if has_any(&problem, &[node, server_node]) && has_any(&problem, &CAUSES) => None,
-            _ => Some(format!("explain names no node and cause: {explained:?}")),
+            _ => Some(format!("explain does not name a node and a cause: {explained:?}")),
         }
     }
 }

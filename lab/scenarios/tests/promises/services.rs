@@ -1,4 +1,4 @@
-//! Services on all nodes: Tartan's own, or rules like kube-proxy's.
+//! Test Services on all nodes, implemented either by Tartan or by nftables rules like kube-proxy's.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -13,13 +13,13 @@ use crate::plan::NODES;
 const PORT: u16 = 6053;
 const ANSWER: Duration = Duration::from_millis(120);
 
-/// A ClusterIP in each family, which leads to all ports of one pod.
+/// A Service with one ClusterIP per family, backed by one pod.
 pub(crate) struct Service {
     pub(crate) addresses: Vec<IpAddr>,
 }
 
 impl Service {
-    /// Applies a Service of Tartan's own for a pod, which gets the label `app` with its name.
+    /// Applies a Service that Tartan implements for the pod `name`, and labels the pod with `app=NAME`.
     pub(crate) fn apply(lab: &Lab, name: &str, port: u16) -> Service {
         let metadata = json!({"name": name, "labels": {"app": name}});
         let ports =
@@ -50,7 +50,7 @@ impl Service {
                 }}"
             );
             for node in NODES {
-                // A node's own packet needs a route before its destination is translated.
+                // A packet from the node itself needs a route before its destination is translated.
                 lab.on_node(node, &["ip", "route", "add", &address, "dev", "eth0"]);
                 lab.on_node(node, &["nft", &table]);
             }
@@ -59,7 +59,7 @@ impl Service {
         Service { addresses }
     }
 
-    /// Has each node ask the pod behind the Service, which answers with the secret. Returns the calls without an answer.
+    /// Sends `SECRET` from each node to the Service, whose pod echoes it. Returns the requests that got no reply.
     pub(crate) fn unanswered(&self, lab: &Lab, pod: &Pod) -> Vec<String> {
         let (server, mut calls) = (pod.listen(PORT), Vec::new());
         for (node, address) in NODES.iter().flat_map(|node| self.addresses.iter().map(move |it| (node, *it)))
@@ -67,7 +67,7 @@ impl Service {
             let any = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
             let socket = inside(&lab.netns(node), || UdpSocket::bind(any)).unwrap();
             socket.set_nonblocking(true).unwrap();
-            // A failed send counts as a call without an answer.
+            // A failed send counts as a request without a reply.
             let _ = socket.send_to(SECRET, SocketAddr::new(address, PORT));
             calls.push((format!("{node} to {address}"), socket));
         }

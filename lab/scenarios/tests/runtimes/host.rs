@@ -1,4 +1,4 @@
-//! Docker's own isolation is the same with Tartan as without it, and after Tartan is gone.
+//! Tests that Docker's own network isolation is unchanged while Tartan is installed, and after it is removed.
 
 use std::net::SocketAddr;
 
@@ -43,7 +43,7 @@ fn internal_networks_stay_closed(n1: &Host, n2: &Host) {
     n2.start("far", "-p 8080:80");
     n1.run("docker network create --internal --subnet 172.31.9.0/24 back");
     n1.run(&format!("docker run -d --stop-timeout 1 --name vault --network back --ip 172.31.9.9 --cap-add NET_ADMIN {SERVE}"));
-    // Newer releases of Docker give it no default route. Its isolation must not depend on that.
+    // Newer Docker releases give this container no default route. Add one, because its isolation must not depend on that.
     n1.attempt("docker exec vault busybox ip route add default via 172.31.9.1");
     let far = SocketAddr::new(n2.addresses("far")[0], 80);
     n1.assert_reaches(Some("near"), far, "far");
@@ -78,7 +78,8 @@ fn containers_without_icc_stay_apart(host: &Host) {
     assert_eq!(lowered, "0\n0\n0\n");
 }
 
-/// The agent has switched forwarding on before Docker started, so Docker itself has not set its policy DROP.
+/// The agent enabled forwarding before Docker started, so Docker did not set the FORWARD policy to DROP. The host must still
+/// not route for other machines.
 fn strangers_are_not_routed(router: &Host, stranger: &Host) {
     router.run(
         "ip netns add lan; ip link add lan0 type veth peer name eth0 netns lan; ip address add 198.51.100.1/24 dev lan0; \
@@ -89,7 +90,7 @@ fn strangers_are_not_routed(router: &Host, stranger: &Host) {
     let ping = |address: &str| stranger.attempt(&format!("busybox ping -c 1 -W 2 {address}")).code == 0;
     assert!(ping("198.51.100.1"));
     assert!(!ping("198.51.100.2"), "{}", router.attempt("iptables -S").stdout);
-    // As with Docker's own policy, a rule that accepts opens the way.
+    // As with Docker's own DROP policy, an ACCEPT rule allows the traffic.
     router
         .run("iptables -A FORWARD -d 198.51.100.2 -j ACCEPT; iptables -A FORWARD -s 198.51.100.2 -j ACCEPT");
     assert!(ping("198.51.100.2"));

@@ -1,10 +1,10 @@
-//! Tartan and both modes of kube-proxy with 5,000 Services, on one cluster. Run by `cargo xtask bench`.
+//! Benchmark of Tartan and both kube-proxy modes with 5,000 Services, on one cluster. Run by `cargo xtask bench`.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 mod common;
@@ -31,14 +31,14 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 const CHANGES: usize = 11;
 const ROUNDS: usize = 21;
 const CONNECTS: usize = 300;
-/// Nothing accepts on this port while a round lasts, so that only the kernel's work counts.
+/// The port for timing connects. No thread accepts on it during a measurement, so that only the kernel's work is timed.
 const QUIET_PORT: u16 = 90;
 
 struct Figures {
     start: Duration,
     change_ms: f64,
     connect_us: f64,
-    /// The cost of a connect, in connects to the pod's own loopback address.
+    /// The time of a connect to a Service, divided by that of a connect to the pod's own loopback address.
     connect_ratio: f64,
     resident_kib: u64,
 }
@@ -46,7 +46,7 @@ struct Figures {
 struct Bench<'a> {
     cluster: &'a Shared,
     node: Node,
-    /// The client, and two endpoints.
+    /// The client pod, followed by the two endpoint pods.
     pods: Vec<RunningPod>,
     listeners: Vec<TcpListener>,
 }
@@ -91,7 +91,7 @@ impl Bench<'_> {
         call(Protocol::Tcp, address(number, 80), Duration::from_millis(5)).pod().map(Into::into)
     }
 
-    /// Measures a proxy. `start` makes its process start on a node that has no rules for Services.
+    /// Measures one Service proxy. `start` must start the proxy's process on a node that has no Service rules.
     fn measure(&self, program: &str, start: impl FnOnce()) -> Figures {
         let (client, old) = (&self.pods[0].netns, self.node.processes(program).unwrap());
         let (process, started) = thread::scope(|scope| {
@@ -132,7 +132,7 @@ impl Bench<'_> {
         }
     }
 
-    /// Returns the time from the start of `kubectl` until a connection reaches the endpoint that has replaced another.
+    /// Replaces a Service's endpoint, and returns the time from starting `kubectl` until a connection reaches the new endpoint.
     fn change(&self, round: usize) -> Duration {
         let replace = |pod: usize| {
             let path = "/apis/discovery.k8s.io/v1/namespaces/bench/endpointslices/s2501";
@@ -148,7 +148,7 @@ impl Bench<'_> {
         if round == 0 {
             replace(2);
         }
-        // kube-proxy applies a change at once only if it has not done so for a second.
+        // kube-proxy applies a change immediately only if its last sync was more than a second ago.
         sleep(Duration::from_secs(3));
         let (pod, start) = (1 + round % 2, Instant::now());
         thread::scope(|scope| {
@@ -192,7 +192,7 @@ impl Bench<'_> {
         }
     }
 
-    /// Tartan serves meanwhile, so that it can remove the rules.
+    /// Removes kube-proxy's rules. Tartan must serve Services for that, so this enables `services` first.
     fn remove_rules(&self) {
         self.cluster.edit_network(&json!({"services": true}));
         wait_until("the rules are removed", TIMEOUT, || {
@@ -242,7 +242,7 @@ fn five_thousand_services() {
     bench.create();
     let tartan = bench.measure("tartand", || {
         bench.node.signal("tartand", Signal::SIGKILL).unwrap();
-        // That fails while any agent owns the table, so the next one starts without it.
+        // Deleting the table fails while an agent owns it, so success means that the next agent starts without the table.
         wait_until("the table is deleted", TIMEOUT, || {
             bench.node.shell("nft delete table inet tartan.services").is_ok()
         });

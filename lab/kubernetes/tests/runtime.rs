@@ -1,10 +1,10 @@
-//! containerd on one node, without Kubernetes: it asks the plugin for its status, too.
+//! Tests with containerd on a single node, without Kubernetes. This containerd also sends the CNI plugin the STATUS command.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 mod common;
@@ -28,13 +28,13 @@ use tartan_scenarios::{lock, wait_until};
 use common::ask;
 
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Pods that are made at once.
+/// Number of pods that are created concurrently.
 const PODS: usize = 30;
 const CONFIG: &str = "node_name = \"n1\"\ninterface = \"eth0\"\ncni_config_dir = \"/etc/cni/net.d\"\n";
 const NETWORK: &str = "apiVersion: tartan.dev/v1alpha1\nkind: ClusterNetwork\nmetadata: {name: default}\n\
                        spec: {preset: canal, pools: [{cidr: 10.244.0.0/16}]}\n";
 
-/// A node with the agent as a program on it.
+/// A node that runs the agent as a plain process, not in a pod.
 struct Host {
     lab: LabName,
     node: Node,
@@ -54,7 +54,7 @@ impl Host {
         fs::write(host.node.file("/etc/tartan/tartand.toml").unwrap(), CONFIG).unwrap();
         host.tartan(&["install-cni"]);
         host.start_agent();
-        wait_until("the agent takes a network", PATIENCE, || {
+        wait_until("the agent accepts the network", PATIENCE, || {
             feed(&mut host.command(&["apply", "--file", "-"]), NETWORK).is_ok()
         });
         host
@@ -64,23 +64,23 @@ impl Host {
         self.node.spawn(&[&format!("{WORKSPACE}/tartand")]).unwrap();
     }
 
-    /// `tartan …` on the node.
+    /// Returns a command that runs `tartan` on the node with these arguments.
     fn command(&self, words: &[&str]) -> Command {
         let tartan = format!("{WORKSPACE}/tartan");
         self.node.command(&[&[tartan.as_str()], words].concat()).unwrap()
     }
 
-    /// The same, which must succeed.
+    /// Runs `tartan` on the node and returns its output. Panics on failure.
     fn tartan(&self, words: &[&str]) -> String {
         run(&mut self.command(words)).unwrap()
     }
 
-    /// What the runtime says of the network; None if it is ready.
+    /// Returns the runtime's reason why the network is not ready, or `None` if it is ready.
     fn network(&self) -> Option<String> {
         self.node.cri().unwrap().status().unwrap().1
     }
 
-    /// How many interfaces of pods the agent knows.
+    /// Returns the number of pod interfaces that the agent knows.
     fn interfaces(&self) -> usize {
         let rows: Value = serde_json::from_str(&self.tartan(&["endpoints", "--output=json"])).unwrap();
         rows.as_array().unwrap().len()
@@ -101,7 +101,8 @@ fn pod(number: usize) -> NewPod {
     NewPod { namespace: "default".into(), name: format!("p{number}"), ..NewPod::default() }
 }
 
-/// Makes a pod with a port of the node and a limit of bandwidth, as a kubelet asks for them. It outlives the runtime.
+/// Creates a pod with a host port and a bandwidth limit, as a kubelet would request them. Checks that both take effect and that
+/// the pod survives a restart of the runtime.
 fn make_a_pod_with_wishes(host: &Host) {
     let limit = ("kubernetes.io/ingress-bandwidth".to_owned(), "10M".to_owned());
     let wishes = NewPod { ports: vec![(8080, 80)], annotations: BTreeMap::from([limit]), ..pod(PODS + 1) };
@@ -116,12 +117,12 @@ fn make_a_pod_with_wishes(host: &Host) {
         let answer = ask(&host.node.netns(), address, 8080);
         answer.is_some_and(|answer| answer.starts_with(&format!("{name} ")))
     };
-    assert!(leads_there(), "the node's port leads to the pod");
+    assert!(leads_there(), "the host port reaches the pod");
     let limits = run(&mut host.node.command(&["tc", "qdisc", "show"]).unwrap()).unwrap();
     assert!(limits.contains("rate 10Mbit"), "{limits}");
 
     host.node.restart("containerd").unwrap();
-    assert!(leads_there(), "the pod goes on");
+    assert!(leads_there(), "the pod survives the restart");
     let runtime = host.node.cri().unwrap();
     runtime.stop(&id).unwrap();
     runtime.remove(&id).unwrap();
@@ -140,7 +141,7 @@ fn the_newest_runtime_makes_and_removes_pods() {
     let host = Host::up(&cache);
     wait_until("the network is ready", PATIENCE, || host.network().is_none());
 
-    // A kubelet would evict all pods if the runtime had no network without the agent.
+    // The runtime must keep reporting the network as ready while the agent is down. Otherwise a kubelet would evict all pods.
     host.node.signal("tartand", Signal::SIGTERM).unwrap();
     let answers = || run(&mut host.command(&["status"])).is_ok();
     wait_until("the agent has ended", PATIENCE, || {
@@ -163,7 +164,7 @@ fn the_newest_runtime_makes_and_removes_pods() {
     assert_eq!((addresses.len(), host.interfaces()), (PODS, PODS));
     let runtime = host.node.cri().unwrap();
     for (_, id) in &made {
-        // A kubelet stops a pod several times.
+        // A kubelet may stop the same pod several times.
         for _ in 0..2 {
             runtime.stop(id).unwrap();
         }
@@ -171,12 +172,12 @@ fn the_newest_runtime_makes_and_removes_pods() {
     }
     assert_eq!(host.interfaces(), 0);
 
-    // An agent that does not answer has the plugin killed when the runtime's time is over.
+    // If the agent does not answer, the runtime kills the plugin when its request times out.
     host.node.signal("tartand", Signal::SIGSTOP).unwrap();
     let late = runtime.run_within(&pod(PODS), Duration::from_secs(3));
     host.node.signal("tartand", Signal::SIGCONT).unwrap();
     assert!(late.is_err(), "{late:?}");
-    wait_until("nothing is left of the pod that was given up", PATIENCE, || {
+    wait_until("the timed-out pod is cleaned up", PATIENCE, || {
         host.interfaces() == 0 && runtime.list().unwrap().iter().all(|pod| !pod.is_ready)
     });
     let id = runtime.run(&NewPod { attempt: 1, ..pod(PODS) }).unwrap();

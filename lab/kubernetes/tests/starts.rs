@@ -1,10 +1,10 @@
-//! How long pods take to start, beside the reference plugin `bridge` on the same node. Run by `cargo xtask bench`.
+//! Benchmark of pod start time, compared with the reference CNI plugin `bridge` on the same node. Run by `cargo xtask bench`.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 use std::fs;
@@ -15,17 +15,18 @@ use tartan_kubernetes::{Cache, Cluster, Node, Options, PLAIN, run};
 use tartan_scenarios::figures::{below, quantile, spread, table};
 use tartan_scenarios::lock;
 
-/// Pods that are started one after the other with each plugin.
+/// Number of pods that are started sequentially with each plugin.
 const PODS: usize = 30;
 const BRIDGE: &str = "reference0";
-/// Where nodes have the reference's configuration. A runtime reads it when it is renamed within its folder.
+/// The path of the reference plugins' CNI configuration on a node. The runtime reloads it when the file is renamed within this
+/// directory.
 const CONFIG: &str = "/etc/cni/net.d/reference.conflist";
 
-/// The cluster, which goes with this value.
+/// The benchmark's cluster, which is shut down on drop.
 struct Bench(Cluster);
 
 impl Bench {
-    /// Gives a node the reference plugins.
+    /// Installs the reference CNI plugins and their configuration on a node, and waits until the node is ready.
     fn install_reference(&self, node: &Node) {
         node.shell("mkdir -p /opt/cni/bin /etc/cni/net.d").unwrap();
         for plugin in ["bridge", "host-local", "loopback"] {
@@ -48,7 +49,7 @@ impl Bench {
         run(&mut node.command(&["ip", "link", "delete", BRIDGE]).unwrap()).unwrap();
     }
 
-    /// How long pods take. The first one, for which caches are filled, does not count.
+    /// Starts pods sequentially and returns their start times. The first pod warms up the caches and is not counted.
     fn starts(&self, node: &Node) -> Vec<Duration> {
         (0..=PODS).map(|number| self.start(node, &format!("started-{number}"))).skip(1).collect()
     }
@@ -69,7 +70,7 @@ impl Bench {
         self.0.apply(&pod.to_string()).unwrap();
         self.0.kubectl(&["wait", "pod", name, "--for=condition=Ready", "--timeout=60s"]).unwrap();
         let took = begin.elapsed();
-        // Kubelets take ten seconds to end a pod.
+        // Do not wait: the kubelet takes ten seconds to terminate a pod.
         self.0.kubectl(&["delete", "pod", name, "--wait=false"]).unwrap();
         took
     }

@@ -1,10 +1,11 @@
-//! What is left when Tartan is deleted, and when it is uninstalled. This runs last: the other tests want a network.
+//! Tests what remains after deleting Tartan's manifest, and after uninstalling Tartan. This runs last, because the other tests
+//! need Tartan installed.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 mod common;
@@ -16,12 +17,13 @@ use tartan_scenarios::wait_until;
 
 use common::{PATIENCE, Shared, ask};
 
-/// What Tartan may have made on a node: links, rules of nftables, routes and rules of its protocol, files.
+/// A shell script that lists everything Tartan may have created on a node: links, nftables tables, routes, routing rules and
+/// files.
 const REMAINS: &str = "ip -o link | grep -E ': (tartan|tart6|tt[0-9a-f]{12})' ; nft list tables | grep tartan ; \
                        ip -4 route show table all proto 116 ; ip -6 route show table all proto 116 ; ip rule | grep 84[0-9][0-9]: ; \
                        ls -d /opt/cni/bin/* /etc/cni/net.d/* /sys/fs/bpf/tartan 2>/dev/null ; \
                        ls -A /var/lib/tartan /run/tartan 2>/dev/null | grep -v :$ ; true";
-/// The flags of the manifest.
+/// The flags with which the manifest is generated.
 const FLAGS: [&str; 2] = ["--preset", "canal"];
 
 fn remains(node: &Node) -> String {
@@ -29,14 +31,15 @@ fn remains(node: &Node) -> String {
     found.trim().to_owned()
 }
 
-/// Deletes everything of the manifest, with the ClusterNetwork. Afterwards no agent runs.
+/// Deletes all objects in the manifest, including the ClusterNetwork. Afterwards no agent is running.
 fn delete_manifest(cluster: &Shared) {
     let file = cluster.control().folder().join("tartan.yaml");
     fs::write(&file, cluster.manifest(&FLAGS).unwrap()).unwrap();
     cluster.ok(&["delete", "--ignore-not-found", "--filename", file.to_str().unwrap()]);
 }
 
-/// A restart of an agent does not undo the deletion, and the command in the node's status does.
+/// Deletes the ClusterNetwork. Checks that restarting an agent does not recreate it, and that the command shown in the node's
+/// status does.
 fn create_a_deleted_network_again(cluster: &Shared) {
     let before = cluster.network();
     cluster.ok(&["delete", "clusternetwork", "default"]);
@@ -59,13 +62,13 @@ fn pods_outlive_the_manifest_and_nodes_are_clean_after_an_uninstall() {
         delete_manifest(&cluster);
         assert!(ask(&one.netns, two.addresses[0], 80).is_some(), "pods stay connected without agents");
         cluster.install(&FLAGS).unwrap_or_else(|error| panic!("{error:#}"));
-        wait_until("pods of before are connected", PATIENCE, || {
+        wait_until("existing pods are connected", PATIENCE, || {
             ask(&one.netns, two.addresses[0], 80).is_some()
         });
         assert!(nodes.iter().all(|node| !remains(node).is_empty()));
         create_a_deleted_network_again(&cluster);
     }
-    // A kubelet that was killed while pods ended may take minutes to let go of them.
+    // Force the deletion: a kubelet that was killed while pods were terminating may take minutes to release them.
     let others = [
         "--all-namespaces",
         "--field-selector=metadata.namespace!=tartan-system,metadata.namespace!=kube-system",

@@ -1,4 +1,4 @@
-//! What a test does with a lab's agents: it ends and starts them, waits for them, and asks what they have.
+//! [`Lab`] methods that stop, start, wait for and query the lab's agents.
 
 use std::path::Path;
 use std::process::Command;
@@ -11,18 +11,18 @@ use tartan_netlab::{agent, machine};
 
 use crate::{Lab, Run, holds_within};
 
-/// How long agents may take to be well.
+/// Maximum time for an agent to answer or become healthy.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 impl Lab {
-    /// Ends a node's agent by a signal; returns when it has ended.
+    /// Sends a signal to a node's agent, and waits until the agent has exited.
     #[track_caller]
     pub fn end_agent(&self, node: &str, signal: Signal) {
         let (lab, node) = self.names(node);
-        agent::end(&lab, &node, signal).expect("an agent that ends");
+        agent::end(&lab, &node, signal).expect("the agent should exit");
     }
 
-    /// Tells a command that starts an agent by itself which machine the node is.
+    /// Gives the node's machine identity to an agent command, for tests that start the agent themselves.
     pub fn identify(&self, node: &str, agent: &mut Command) {
         let (lab, node) = self.names(node);
         machine::identify(&lab, &node, agent);
@@ -34,7 +34,7 @@ impl Lab {
         self.start_agent_of(self.programs(), node);
     }
 
-    /// Restarts a node's agent with the programs of a folder, and waits until it is healthy.
+    /// Restarts a node's agent with the binaries in `folder`, and waits until it is healthy.
     #[track_caller]
     pub fn restart_agent_of(&self, folder: &Path, node: &str) {
         self.end_agent(node, Signal::SIGTERM);
@@ -42,18 +42,19 @@ impl Lab {
         self.wait_until_healthy(&[node]);
     }
 
-    /// Starts a node's agent with the programs of a folder, and waits until it answers.
+    /// Starts a node's agent with the binaries in `folder`, and waits until it answers.
     #[track_caller]
     pub fn start_agent_of(&self, folder: &Path, node: &str) {
         self.start_agent_by(&Programs::within(folder).expect("all programs").tartand(), node);
     }
 
-    /// Starts a node's agent by a program that is `tartand` or executes it, and waits until it answers.
+    /// Starts a node's agent with `program`, which is `tartand` or a wrapper that executes it, and waits until the agent
+    /// answers.
     #[track_caller]
     pub fn start_agent_by(&self, program: &Path, node: &str) {
         let (lab, node) = self.names(node);
-        agent::start_by(&lab, &node, program).expect("it starts");
-        agent::wait_for_answer(&lab, &node, PATIENCE, &|| Ok(())).expect("it answers");
+        agent::start_by(&lab, &node, program).expect("the agent should start");
+        agent::wait_for_answer(&lab, &node, PATIENCE, &|| Ok(())).expect("the agent should answer");
     }
 
     /// Starts a node's agent and waits until it is healthy.
@@ -63,7 +64,7 @@ impl Lab {
         self.wait_until_healthy(&[node]);
     }
 
-    /// Starts a node's agent anew with a line of its configuration put in, or put in place of that of the same key.
+    /// Adds a line to an agent's configuration, replacing any line with the same key, and restarts the agent.
     #[track_caller]
     pub fn configure(&self, node: &str, line: &str) {
         self.lab(&["fault", "add", "stop", node]).ok();
@@ -75,7 +76,7 @@ impl Lab {
         self.lab(&["fault", "rm", "stop", node]).ok();
     }
 
-    /// Waits until these agents are healthy, which they must be in time.
+    /// Waits until the agents of these nodes are healthy. Panics on timeout.
     #[track_caller]
     pub fn wait_until_healthy(&self, nodes: &[&str]) {
         for node in nodes {
@@ -84,7 +85,7 @@ impl Lab {
         }
     }
 
-    /// A node and a pod that come now are reached by all, and reach all.
+    /// Adds a node with one pod, and asserts that all pods reach each other. `pods` is the expected total number of pods.
     #[track_caller]
     pub fn join(&self, node: &str, pod: &str, pods: usize) {
         self.lab(&["node", "add", node]).ok();
@@ -93,7 +94,7 @@ impl Lab {
         self.assert_full(pods, &[]);
     }
 
-    /// The blocks that a node has, in order, as another one knows them.
+    /// Returns the address blocks of `node`, in order, as reported by the agent on `asked`.
     #[track_caller]
     pub fn blocks(&self, asked: &str, node: &str) -> Vec<String> {
         let rows = self.ask(asked, &["ipam"]);
@@ -101,7 +102,7 @@ impl Lab {
         mine.map(|row| row["block"].as_str().expect("text").to_owned()).collect()
     }
 
-    /// What a node's kernel has of its peers: routes, neighbors and forwarding entries.
+    /// Returns a node's routes, permanent neighbors and VXLAN FDB entries as sorted text, for comparing its paths to peers.
     #[track_caller]
     pub fn ways(&self, node: &str) -> String {
         let commands: [&[&str]; 4] = [
@@ -110,7 +111,8 @@ impl Lab {
             &["ip", "neigh", "show", "nud", "permanent"],
             &["bridge", "fdb", "show", "dev", "tartan.1"],
         ];
-        // The kernel lists neighbors as its hash table has them, which grows with those of all namespaces.
+        // Sort the lines: the kernel lists neighbors in hash table order, which changes as the table shared by all namespaces
+        // grows.
         let sorted = |command| {
             let text = self.on_node(node, command);
             let mut lines: Vec<&str> = text.lines().collect();
@@ -120,7 +122,7 @@ impl Lab {
         commands.map(sorted).join("\n\n")
     }
 
-    /// Applies a ClusterNetwork by the first node's agent, and waits until every agent has it.
+    /// Applies a ClusterNetwork through the agent on `n1`, and waits until every agent has applied it.
     pub fn apply(&self, name: &str, spec: &str) -> Run {
         let folder = tempfile::tempdir().expect("a folder");
         let file = folder.path().join("network.yaml");

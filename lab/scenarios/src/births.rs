@@ -1,4 +1,4 @@
-//! A pod's rules are there before its first packet.
+//! Checks that a new pod's policy rules are in place before the pod can send its first packet.
 
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::path::PathBuf;
@@ -12,9 +12,9 @@ use serde_json::json;
 use crate::policies::{add_pods, apply, lab};
 use crate::{Container, Lab, inside};
 
-/// A port at which only the test listens.
+/// A port on which only this test listens.
 const PORT: u16 = 9999;
-/// A connection within this took one SYN, or two.
+/// A connect timeout that allows at most one SYN retransmission.
 const TWO_SYNS: Duration = Duration::from_millis(1900);
 
 const POLICY: &str = "\
@@ -35,7 +35,7 @@ spec:
   - to: [{podSelector: {matchLabels: {app: server}}}]
 ";
 
-/// Sends from the first moment on at which there is an address to send from.
+/// A thread that sends UDP packets continuously, so that the first one leaves as soon as the pod has an address.
 struct Restless {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<u64>>,
@@ -65,15 +65,15 @@ impl Restless {
 
     fn finish(mut self) -> u64 {
         self.stop.store(true, Ordering::Relaxed);
-        self.thread.take().expect("it runs").join().expect("it did not panic")
+        self.thread.take().expect("the sender should be running").join().expect("the sender should not panic")
     }
 }
 
-/// Whatever arrives at a pod, at the test's port.
+/// Returns a nonblocking UDP socket in a pod that receives packets sent to the test's port.
 fn receiver(lab: &Lab, pod: &str, address: IpAddr) -> UdpSocket {
     let netns = lab.netns(&format!("default_{pod}"));
     let socket = inside(&netns, || UdpSocket::bind((address, PORT))).expect("a socket");
-    socket.set_nonblocking(true).expect("a socket that does not wait");
+    socket.set_nonblocking(true).expect("a nonblocking socket");
     socket
 }
 
@@ -81,8 +81,9 @@ fn arrived(sockets: &[UdpSocket]) -> usize {
     sockets.iter().map(|socket| std::iter::from_fn(|| socket.recv(&mut [0; 16]).ok()).count()).sum()
 }
 
-/// Starts so many pods under policies that are there, two of three of them shut, the others allowed to reach a server: no
-/// packet of the first arrives anywhere, the first connection of the others opens. Says how many packets the shut ones sent.
+/// Starts `starts` pods under existing policies. Two out of three are fully isolated, and none of their packets may arrive
+/// anywhere. The others may reach a server, and their first connection must succeed. Returns the number of packets that the
+/// isolated pods sent.
 #[track_caller]
 pub fn no_packet_escapes(attachment: &str, starts: usize) -> u64 {
     let lab = lab("t-births", attachment);
@@ -106,7 +107,7 @@ pub fn no_packet_escapes(attachment: &str, starts: usize) -> u64 {
         if let Some(restless) = restless {
             thread::sleep(Duration::from_millis(5));
             sent += restless.finish();
-            assert_eq!(arrived(&sockets), 0, "start {number}: packets of a pod that is shut");
+            assert_eq!(arrived(&sockets), 0, "start {number}: packets from an isolated pod arrived");
         } else {
             for address in &server {
                 let begin = Instant::now();
@@ -117,7 +118,7 @@ pub fn no_packet_escapes(attachment: &str, starts: usize) -> u64 {
         }
         container.del();
     }
-    // They had their chance.
+    // Make sure that the isolated pods really sent packets.
     assert!(sent > starts as u64, "{sent}");
     sent
 }

@@ -1,4 +1,4 @@
-//! Calls to the responders of pods, which show where a connection went and which source address it had there.
+//! Clients for the responders in lab pods. A reply shows which pod a connection reached, and which source address that pod saw.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read};
@@ -15,7 +15,8 @@ use tartan_model::Protocol;
 
 use crate::inside;
 
-/// Longer than the first retransmission of a SYN, so that a busy machine causes no timeouts.
+/// The connection timeout. It is longer than the first SYN retransmission timeout, so that a busy machine does not cause
+/// failures.
 pub const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The result of one connection.
@@ -27,7 +28,7 @@ pub enum Answer {
         client: IpAddr,
     },
     Refused,
-    /// Nothing came back, or an error other than a refusal.
+    /// The connection timed out, or failed with an error other than a refusal.
     Silent,
 }
 
@@ -62,7 +63,7 @@ pub fn call(protocol: Protocol, target: SocketAddr, timeout: Duration) -> Answer
         return datagram_socket(target).map_or(Answer::Silent, |socket| call_on(&socket, timeout));
     }
     Answer::parse(TcpStream::connect_timeout(&target, timeout).and_then(|mut stream| {
-        // A reset keeps conntrack's table small.
+        // Close with a reset, to keep the conntrack table small.
         setsockopt(&stream, sockopt::Linger, &linger { l_onoff: 1, l_linger: 0 })?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         let mut bytes = Vec::new();
@@ -87,13 +88,14 @@ pub fn call_on(socket: &UdpSocket, timeout: Duration) -> Answer {
     let received = socket
         .set_read_timeout(Some(timeout))
         .and_then(|()| socket.send(b"\n"))
-        // The sender's own rules fail the call, whether they drop the datagram or also refuse it.
+        // If a local rule drops or rejects the datagram, `send` fails with EPERM. Ignore that, so that `recv` shows which of
+        // the two happened.
         .or_else(|error| if error.kind() == ErrorKind::PermissionDenied { Ok(0) } else { Err(error) })
         .and_then(|_| socket.recv(&mut bytes));
     Answer::parse(received.map(|length| bytes[..length].to_vec()))
 }
 
-/// Makes `count` connections from a network namespace, and returns the distinct answers. Stops at the first silence.
+/// Makes `count` connections from a network namespace, and returns the distinct answers. Stops at the first [`Answer::Silent`].
 pub fn answers(from: &Path, protocol: Protocol, target: SocketAddr, count: usize) -> BTreeSet<Answer> {
     inside(from, || {
         let mut all = BTreeSet::new();
@@ -113,14 +115,14 @@ pub fn pods_at(from: &Path, target: SocketAddr) -> BTreeSet<String> {
     answers(from, Protocol::Tcp, target, 64).into_iter().map(name).collect()
 }
 
-/// Repeats a request in a thread until it is finished or dropped.
+/// A background thread that repeats a request until it is stopped or dropped.
 pub struct Load {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<(u64, Vec<String>)>>,
 }
 
 impl Load {
-    /// Makes TCP connections to a responder.
+    /// Starts making TCP connections from the network namespace `from` to a pod's responder.
     pub fn start(from: &Path, target: SocketAddr) -> Load {
         Load::of(from, move || match call(Protocol::Tcp, target, TIMEOUT) {
             Answer::From { .. } => Ok(()),
@@ -128,7 +130,7 @@ impl Load {
         })
     }
 
-    /// Makes HTTP requests.
+    /// Starts making HTTP requests from the network namespace `from`.
     pub fn http(from: &Path, target: SocketAddr) -> Load {
         Load::of(from, move || match get(target, "/") {
             Ok((200, _)) => Ok(()),

@@ -1,35 +1,35 @@
-//! Packets as tcpdump prints them, from the moment on at which it listens.
+//! Packet capture with tcpdump, as text.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 
-/// A running tcpdump; it ends with this.
+/// A running tcpdump process, which is killed on drop.
 pub struct Capture {
     tcpdump: Child,
     text: Arc<Mutex<String>>,
-    /// Until it was waited for.
+    /// The thread that collects tcpdump's output. `None` after it has been joined.
     thread: Option<JoinHandle<()>>,
 }
 
 impl Capture {
-    /// Listens at `eth0` of a network namespace, by the name that `ip netns` has for it, with more arguments. Returns once
-    /// tcpdump misses no packet any more.
+    /// Starts tcpdump on `eth0` in the named network namespace, with the additional arguments `more`. Returns once tcpdump is
+    /// listening, so that no later packet is missed.
     #[track_caller]
     pub fn start(netns: &str, more: &[&str]) -> Capture {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", netns, "tcpdump", "-lnn", "--immediate-mode", "-i", "eth0"]);
         command.args(more);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut tcpdump = command.spawn().expect("iproute2 is there");
+        let mut tcpdump = command.spawn().expect("iproute2 should be installed");
         let told = BufReader::new(tcpdump.stderr.take().expect("a pipe")).lines().map_while(Result::ok);
         let printed = BufReader::new(tcpdump.stdout.take().expect("a pipe")).lines().map_while(Result::ok);
         let text = Arc::<Mutex<String>>::default();
         let shared = text.clone();
         let thread = thread::spawn(move || {
             for line in printed {
-                *shared.lock().expect("nobody panics with it") += &(line + "\n");
+                *shared.lock().expect("the mutex should not be poisoned") += &(line + "\n");
             }
         });
         let capture = Capture { tcpdump, text, thread: Some(thread) };
@@ -43,15 +43,15 @@ impl Capture {
         panic!("tcpdump does not listen: {before:?}");
     }
 
-    /// What it has printed by now.
+    /// Returns tcpdump's output so far.
     pub fn text(&self) -> String {
-        self.text.lock().expect("nobody panics with it").clone()
+        self.text.lock().expect("the mutex should not be poisoned").clone()
     }
 }
 
 impl Drop for Capture {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // Ignore errors: tcpdump may have exited already.
         let _ = self.tcpdump.kill();
         let _ = self.tcpdump.wait();
         if let Some(thread) = self.thread.take() {

@@ -1,4 +1,5 @@
-//! A lab as a test holds it: made by the real command line, taken down when the test ends, however it ends.
+//! A test's handle to a lab. The lab is created with the real `tartan lab` command, and taken down when the test ends, even if
+//! it fails.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -10,27 +11,26 @@ use tartan_kernel::netns;
 
 use crate::{Lock, interrupt, lock};
 
-/// Sets `spec.fastPath` in every lab, so that `cargo xtask soak` can repeat tests without the flow cache.
+/// The environment variable that sets `spec.fastPath` in every lab, so that `cargo xtask soak` can repeat tests without the
+/// flow cache.
 const FAST_PATH: &str = "LAB_FAST_PATH";
 
-/// What a program did.
+/// The exit code and output of a finished program.
 #[derive(Debug)]
 pub struct Run {
-    /// Its exit code; -1 when a signal ended it.
+    /// The exit code, or -1 if a signal killed the program.
     pub code: i32,
-    /// Its standard output.
     pub stdout: String,
-    /// Its standard error.
     pub stderr: String,
 }
 
 impl Run {
-    /// The output as JSON.
+    /// Parses the standard output as JSON. Panics if it is not valid JSON.
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.stdout).unwrap_or_else(|error| panic!("no JSON ({error}): {self:?}"))
     }
 
-    /// The same run, which must have succeeded.
+    /// Asserts that the exit code is 0, and returns `self`.
     #[track_caller]
     pub fn ok(self) -> Run {
         assert_eq!(self.code, 0, "{self:?}");
@@ -57,12 +57,12 @@ pub fn programs() -> PathBuf {
     test.parent().and_then(|deps| deps.parent()).expect("tests are in target/PROFILE/deps").to_path_buf()
 }
 
-/// Runs one of our programs to its end.
+/// Runs one of Tartan's programs, and waits until it exits.
 pub fn run<S: AsRef<OsStr>>(program: &str, args: impl IntoIterator<Item = S>) -> Run {
     run_command(Command::new(programs().join(program)).args(args))
 }
 
-/// Runs any command to its end.
+/// Runs a command, and waits until it exits.
 pub fn run_command(command: &mut Command) -> Run {
     let _going_on = interrupt::going_on();
     let output = command.stdin(Stdio::null()).output();
@@ -70,18 +70,18 @@ pub fn run_command(command: &mut Command) -> Run {
     output.into()
 }
 
-/// A lab that is up.
+/// A running lab: a cluster of network namespaces on this machine.
 pub struct Lab {
     name: String,
-    /// The folder of `tartan`, which does everything.
+    /// The directory with the `tartan` binary that manages this lab.
     programs: PathBuf,
     held: Option<Lock>,
-    /// It stays when this value goes.
+    /// True if other code owns the lab, so that dropping this value does not take it down.
     is_borrowed: bool,
 }
 
 impl Lab {
-    /// Brings up a lab after taking the lock on the machine's network. Its name begins with `name`.
+    /// Takes the machine-wide network lock, and brings up a lab whose name starts with `name`.
     #[track_caller]
     pub fn up(name: &str, args: &[&str]) -> Lab {
         let lock = lock();
@@ -90,20 +90,21 @@ impl Lab {
         lab
     }
 
-    /// Brings up a lab for a test that has the lock. Its name begins with `name` and ends with this process's id, so that
-    /// no other test has it and `cargo xtask test` finds it when the test was killed.
+    /// Brings up a lab for a test that already holds the network lock. The lab's name is `name` followed by the process ID, so
+    /// that it is unique and `cargo xtask test` can clean up the lab if the test is killed.
     #[track_caller]
     pub fn beside(name: &str, args: &[&str]) -> Lab {
         Lab::by(&programs(), name, args)
     }
 
-    /// The same by the programs that are installed in a folder.
+    /// Brings up a lab like [`Lab::beside`], using the binaries in the directory `programs`.
     #[track_caller]
     pub fn by(programs: &Path, name: &str, args: &[&str]) -> Lab {
         Lab::named(programs, &format!("{name}-{}", std::process::id()), args)
     }
 
-    /// Brings up a lab with exactly this name, for a test that has the lock. Replaces a lab that a killed test left.
+    /// Brings up a lab with exactly this name, for a test that already holds the network lock. Replaces any such lab left by a
+    /// killed test.
     #[track_caller]
     pub fn named(programs: &Path, name: &str, args: &[&str]) -> Lab {
         interrupt::take_along(name);
@@ -115,12 +116,11 @@ impl Lab {
         lab
     }
 
-    /// A lab that its caller has brought up otherwise, and takes down.
+    /// Returns a handle to an existing lab. The caller remains responsible for taking the lab down.
     pub fn borrowed(name: &str) -> Lab {
         Lab { name: name.into(), programs: programs(), held: None, is_borrowed: true }
     }
 
-    /// Its name.
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -130,17 +130,17 @@ impl Lab {
         &self.programs
     }
 
-    /// `tartan lab …` on this lab.
+    /// Runs `tartan lab` with these arguments on this lab.
     pub fn lab(&self, args: &[&str]) -> Run {
         self.tartan(["lab", "--name", &self.name].iter().chain(args))
     }
 
-    /// `tartan …` of a node's agent.
+    /// Runs a `tartan` subcommand against a node's agent.
     pub fn verb(&self, node: &str, args: &[&str]) -> Run {
         self.tartan(["--lab", &self.name, "--node", node].iter().chain(args))
     }
 
-    /// Runs a verb that asks the agents of all nodes, such as `flows`.
+    /// Runs a `tartan` subcommand that queries the agents of all nodes, such as `flows`.
     pub fn verb_for_all_nodes(&self, args: &[&str]) -> Run {
         self.tartan(["--lab", &self.name].iter().chain(args))
     }
@@ -149,7 +149,7 @@ impl Lab {
         run_command(Command::new(self.programs.join("tartan")).args(args))
     }
 
-    /// The JSON of a verb that must succeed.
+    /// Runs a `tartan` subcommand against a node's agent, and returns its JSON output. Panics on failure.
     #[track_caller]
     pub fn ask(&self, node: &str, args: &[&str]) -> Value {
         self.verb(node, &[args, &["-o", "json"]].concat()).ok().json()
@@ -162,19 +162,19 @@ impl Lab {
         self.verb(node, &["status", "-o", "json"]).json()
     }
 
-    /// Runs a command on a node, which must succeed, and gives its output.
+    /// Runs a command on a node and returns its output. Panics on failure.
     #[track_caller]
     pub fn on_node(&self, node: &str, command: &[&str]) -> String {
         self.lab(&[&["node", "exec", node, "--"], command].concat()).ok().stdout
     }
 
-    /// Runs a command in a pod, which must succeed, and gives its output.
+    /// Runs a command in a pod and returns its output. Panics on failure.
     #[track_caller]
     pub fn in_pod(&self, pod: &str, command: &[&str]) -> String {
         self.lab(&[&["exec", pod, "--"], command].concat()).ok().stdout
     }
 
-    /// The addresses of a pod.
+    /// Returns the addresses of a pod, given as `namespace/name`.
     #[track_caller]
     pub fn addresses(&self, pod: &str) -> Vec<std::net::IpAddr> {
         let status = self.lab(&["status", "-o", "json"]).ok().json();
@@ -185,7 +185,7 @@ impl Lab {
         texts.iter().map(|text| text.as_str().expect("text").parse().expect("an address")).collect()
     }
 
-    /// Asserts that every one of `pods` pods reaches every one, itself included.
+    /// Asserts that the lab has `pods` pods, and that each reaches every pod, including itself.
     #[track_caller]
     pub fn assert_full(&self, pods: usize, args: &[&str]) {
         let matrix = self.lab(&[&["matrix", "-o", "json"], args].concat());
@@ -202,7 +202,7 @@ impl Lab {
         assert_eq!(matrix.code, 0);
     }
 
-    /// Waits until every pod reaches every one, and says how long that took; None if it is not so in time.
+    /// Waits until every pod reaches every pod. Returns how long that took, or `None` on timeout.
     pub fn full_within(&self, patience: Duration) -> Option<Duration> {
         let start = Instant::now();
         while start.elapsed() < patience {
@@ -214,7 +214,7 @@ impl Lab {
         None
     }
 
-    /// Asserts that every pod reaches every one but these, in both directions.
+    /// Asserts that the pairs of pods in `cut` cannot reach each other in either direction, and that all other pairs can.
     #[track_caller]
     pub fn assert_cut(&self, cut: &[(&str, &str)], args: &[&str]) {
         let matrix = self.lab(&[&["matrix", "-o", "json"], args].concat());
@@ -230,28 +230,28 @@ impl Lab {
         assert_eq!(matrix.code, i32::from(!cut.is_empty()));
     }
 
-    /// The path of a file of a node.
+    /// Returns the path of a file in a node's directory.
     pub fn file(&self, node: &str, name: &str) -> PathBuf {
         PathBuf::from("/run/tartan-lab").join(&self.name).join(node).join(name)
     }
 
-    /// The process id of a node's agent.
+    /// Returns the process ID of a node's agent.
     pub fn agent(&self, node: &str) -> i32 {
         let text = std::fs::read_to_string(self.file(node, "tartand.pid")).expect("a pid file");
         text.trim().parse().expect("a pid")
     }
 
-    /// The network namespace of a node or pod, as in `n1` or `default_p1`.
+    /// Returns the path of the network namespace of a node or pod, such as `n1` or `default_p1`.
     pub fn netns(&self, place: &str) -> PathBuf {
         Path::new(netns::DIRECTORY).join(self.netns_name(place))
     }
 
-    /// The same by the name that `ip netns` has for it.
+    /// Returns the name under which `ip netns` lists the network namespace of a node or pod.
     pub fn netns_name(&self, place: &str) -> String {
         format!("tartan-{}_{place}", self.name)
     }
 
-    /// Takes the lab down, which must succeed.
+    /// Takes the lab down. Panics on failure.
     #[track_caller]
     pub fn down(self) {
         self.lab(&["down"]).ok();
@@ -275,7 +275,7 @@ impl Drop for Lab {
     }
 }
 
-/// The last lines of every agent's log.
+/// Returns each node's name and the last lines of its agent's log.
 fn logs(lab: &str) -> Vec<(String, String)> {
     let nodes = std::fs::read_dir(format!("/run/tartan-lab/{lab}")).into_iter().flatten().flatten();
     nodes

@@ -1,4 +1,4 @@
-//! A crowd of peers: nodes that are only in the store, for a lab of one or two real ones.
+//! Simulated peers for scale tests: nodes that exist only as store entries, in a lab with one or two real nodes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -11,31 +11,32 @@ use tartan_store::Sqlite;
 
 use crate::Lab;
 
-/// The pools that a crowd's blocks are in: what the lab's network has to have, as a setting.
+/// The `pools` setting that the lab's network needs to contain the address blocks of the simulated peers.
 pub const CROWD_POOLS: &str =
     r#"pools=[{cidr: 10.0.0.0/8, blockSize: 24}, {cidr: "fd00:10::/40", blockSize: 64}]"#;
 
-/// The most pods of a peer.
+/// Maximum number of pods per simulated peer.
 pub const PER_PEER: usize = 250;
 
-/// How many entries are written at once.
+/// Number of store entries written in one batch.
 const AT_ONCE: usize = 500;
 
 impl Lab {
-    /// Writes peers of these numbers into the lab's store, which is a file, each with a block of each family.
+    /// Writes the simulated peers with these numbers into the lab's SQLite store. Each peer has one address block per IP
+    /// family.
     #[track_caller]
     pub fn add_crowd(&self, peers: Range<usize>) {
         let entries: Vec<_> = peers.flat_map(entries_of_peer).collect();
         self.write_entries(&entries);
     }
 
-    /// The lab's store, which is a file. To open it takes some milliseconds, as it is looked through.
+    /// Opens the lab's SQLite store. This takes a few milliseconds, because opening checks the file.
     #[track_caller]
     pub fn open_store(&self) -> Sqlite {
         Sqlite::open(&self.file("store", "tartan.db")).expect("the store")
     }
 
-    /// Writes entries into the lab's store, which is a file, or takes them out of it.
+    /// Writes entries into the lab's SQLite store. A value of `None` deletes the entry.
     #[track_caller]
     pub fn write_entries(&self, entries: &[(String, Option<Vec<u8>>)]) {
         let store = self.open_store();
@@ -44,24 +45,24 @@ impl Lab {
         }
     }
 
-    /// Takes from a node's kernel what its agent has put there for peers and policies, as a reboot does.
+    /// Simulates a reboot by deleting the VXLAN device and the nftables tables that the agent created on a node.
     #[track_caller]
     pub fn forget_kernel(&self, node: &str) {
         self.on_node(node, &["ip", "link", "delete", "tartan.1"]);
-        // Each is written `table FAMILY NAME`.
+        // Each line has the form `table FAMILY NAME`.
         let tables = self.on_node(node, &["nft", "list", "tables"]);
         for table in tables.lines().filter(|table| table.contains(" tartan")) {
             self.on_node(node, &["nft", &format!("delete {table}")]);
         }
     }
 
-    /// Waits until a route of each family to every peer is in a node's kernel, which must be so in time.
+    /// Waits until a node's kernel has an IPv4 and an IPv6 route to each of `peers` peers. Panics on timeout.
     #[track_caller]
     pub fn wait_for_routes(&self, node: &str, peers: usize, patience: Duration) {
         self.wait_for_blocks(node, 2 * peers, patience);
     }
 
-    /// Waits until routes to so many blocks of peers are in a node's kernel, which must be so in time.
+    /// Waits until a node's kernel has routes to at least `blocks` address blocks of peers. Panics on timeout.
     #[track_caller]
     pub fn wait_for_blocks(&self, node: &str, blocks: usize, patience: Duration) {
         let netns = netns::open(&self.netns(node)).expect("the node's namespace");
@@ -80,8 +81,8 @@ impl Lab {
     }
 }
 
-/// The entry of a pod of a peer, by both their numbers, with an address of each family from the peer's blocks and with
-/// labels, as in `role=r1,app=a1`; without labels there is none.
+/// Returns the store entry for pod `number` of a simulated peer. The pod has one address per IP family from the peer's blocks,
+/// and labels given as in `role=r1,app=a1`. If `labels` is `None`, the entry deletes the pod.
 pub fn pod_of_peer(peer: usize, number: usize, labels: Option<&str>) -> (String, Option<Vec<u8>>) {
     assert!(number < PER_PEER, "a block has no room for {number}");
     let (block, host) = (peer + 256, number + 2);
@@ -102,7 +103,7 @@ fn id(peer: usize) -> String {
     format!("{:032x}", peer + 1_000_000)
 }
 
-/// The entries of a peer itself: the node, and a block of each family.
+/// Returns the store entries of a simulated peer: its node, and one address block per IP family.
 pub fn entries_of_peer(number: usize) -> Vec<(String, Option<Vec<u8>>)> {
     let id = id(number);
     let address = format!("172.30.{}.{}", 8 + number / 250, 1 + number % 250);

@@ -1,4 +1,4 @@
-//! Datagrams that are asked for where they arrive, so that one direction says nothing of the other.
+//! One-way UDP tests. Datagrams are counted at the receiver, so each direction is tested independently.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
@@ -8,22 +8,21 @@ use nix::sys::socket::{setsockopt, sockopt};
 
 use crate::{Lab, inside};
 
-/// How long a datagram may take. What has not come by then does not come.
+/// How long to wait for datagrams. One that has not arrived by then counts as lost.
 const PATIENCE: Duration = Duration::from_millis(300);
-/// Bytes that wait at the receiver.
+/// The receive buffer size in bytes.
 const BACKLOG: usize = 8 << 20;
 
-/// A place that sends or receives: its network namespace and its address.
+/// A node or pod that sends or receives datagrams, given by its network namespace and address.
 #[derive(Debug, Clone)]
 pub struct Place {
-    /// The namespace's file.
+    /// The path of the network namespace.
     pub netns: PathBuf,
-    /// The address.
     pub address: IpAddr,
 }
 
 impl Place {
-    /// A node, at its address on the wire.
+    /// Returns the place of a node, with its underlay address.
     #[track_caller]
     pub fn node(lab: &Lab, name: &str) -> Place {
         let status = lab.lab(&["status", "-o", "json"]).ok().json();
@@ -33,26 +32,27 @@ impl Place {
         Place { netns: lab.netns(name), address }
     }
 
-    /// A pod of namespace `default`, at its first address.
+    /// Returns the place of a pod in the namespace `default`, with its first address.
     #[track_caller]
     pub fn pod(lab: &Lab, name: &str) -> Place {
         let address = lab.addresses(&format!("default/{name}"))[0];
         Place { netns: lab.netns(&format!("default_{name}")), address }
     }
 
-    /// Sends so many datagrams of `length` bytes to a port, and says how many arrive there.
+    /// Sends `count` datagrams of `length` bytes to a port of `to`, and returns how many arrive.
     pub fn send(&self, to: &Place, port: u16, count: usize, length: usize) -> usize {
         let receiver = to.socket(port);
         let sender = self.socket(0);
         for _ in 0..count {
-            // What is refused here does not arrive there.
+            // Ignore errors: a datagram that the sender's kernel rejects simply does not arrive.
             let _ = sender.send_to(&vec![0; length], SocketAddr::new(to.address, port));
         }
         let mut buffer = vec![0; length];
         let mut arrived = 0;
         let end = Instant::now() + PATIENCE;
         while arrived < count {
-            // What has come counts, also if we had no turn until the time was over.
+            // Receive before checking the deadline, so that queued datagrams count even if this thread was not scheduled in
+            // time.
             if receiver.recv(&mut buffer).is_ok() {
                 arrived += 1;
             } else if Instant::now() >= end {
@@ -62,15 +62,15 @@ impl Place {
         arrived
     }
 
-    /// Whether a datagram of a few bytes arrives at a port.
+    /// Returns true if a small datagram arrives at a port of `to`.
     pub fn reaches(&self, to: &Place, port: u16) -> bool {
         self.send(to, port, 1, 8) == 1
     }
 
     fn socket(&self, port: u16) -> UdpSocket {
         let socket = inside(&self.netns, || UdpSocket::bind((self.address, port))).expect("a socket");
-        setsockopt(&socket, sockopt::RcvBufForce, &BACKLOG).expect("room for datagrams");
-        socket.set_read_timeout(Some(Duration::from_millis(20))).expect("a socket that does not wait long");
+        setsockopt(&socket, sockopt::RcvBufForce, &BACKLOG).expect("a larger receive buffer");
+        socket.set_read_timeout(Some(Duration::from_millis(20))).expect("a read timeout");
         socket
     }
 }

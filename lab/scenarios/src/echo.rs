@@ -1,4 +1,4 @@
-//! Answers a [`Probe`](crate::Probe) at an address that is no pod's.
+//! A UDP echo server that answers a [`Probe`](crate::Probe) at an address that does not belong to a pod.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -13,32 +13,32 @@ use nix::sys::socket::{setsockopt, sockopt};
 use crate::inside;
 use crate::probe::PORT;
 
-/// How long it waits for a datagram before it looks whether it is to end.
+/// The socket's read timeout, which sets how often the thread checks whether it must stop.
 const PATIENCE: Duration = Duration::from_millis(20);
-/// Bytes of datagrams that wait until it has a turn.
+/// The receive buffer size in bytes. It holds datagrams while the thread is not scheduled.
 const BACKLOG: usize = 8 << 20;
 
-/// Sends every datagram back to its sender; it ends with this.
+/// A UDP server that sends every datagram back to its sender. It stops on drop.
 pub struct Echo {
     stop: Arc<AtomicBool>,
     senders: Arc<Mutex<BTreeSet<SocketAddr>>>,
-    /// Until it was waited for.
+    /// The server thread. `None` after it has been joined.
     thread: Option<JoinHandle<()>>,
 }
 
 impl Echo {
-    /// Listens at an address of a network namespace.
+    /// Starts the server on `address` in a network namespace.
     pub fn start(netns: &Path, address: IpAddr) -> Echo {
         let socket = inside(netns, || UdpSocket::bind((address, PORT))).expect("a socket");
-        setsockopt(&socket, sockopt::RcvBufForce, &BACKLOG).expect("room for datagrams");
-        socket.set_read_timeout(Some(PATIENCE)).expect("a socket that does not wait long");
+        setsockopt(&socket, sockopt::RcvBufForce, &BACKLOG).expect("a larger receive buffer");
+        socket.set_read_timeout(Some(PATIENCE)).expect("a read timeout");
         let (stop, senders) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(BTreeSet::new())));
         let (ends, seen) = (stop.clone(), senders.clone());
         let thread = thread::spawn(move || answer(&socket, &ends, &seen));
         Echo { stop, senders, thread: Some(thread) }
     }
 
-    /// From how many addresses and ports something has come.
+    /// Returns the number of distinct source addresses and ports that have sent a datagram.
     pub fn senders(&self) -> usize {
         self.senders.lock().expect("the thread did not panic").len()
     }
@@ -57,8 +57,8 @@ fn answer(socket: &UdpSocket, stop: &AtomicBool, senders: &Mutex<BTreeSet<Socket
     let mut datagram = [0; 512];
     while !stop.load(Ordering::Relaxed) {
         let Ok((length, sender)) = socket.recv_from(&mut datagram) else { continue };
-        // An answer that the kernel refuses is missing at the probe.
+        // Ignore errors: if the kernel rejects a reply, the probe counts it as lost.
         let _ = socket.send_to(&datagram[..length], sender);
-        senders.lock().expect("nobody panics with it").insert(sender);
+        senders.lock().expect("the mutex should not be poisoned").insert(sender);
     }
 }

@@ -1,4 +1,4 @@
-//! Figures: rows of the benchmarks' tables, and what a process used.
+//! Benchmark helpers that print result tables and measure a process's CPU time and memory.
 
 use std::fs;
 use std::time::Duration;
@@ -6,16 +6,17 @@ use std::time::Duration;
 use nix::time::clock_getcpuclockid;
 use nix::unistd::Pid;
 
-/// Set by `cargo xtask soak`, which runs one test at a time.
+/// The environment variable that makes [`promised`] assert its time limit. `cargo xtask soak` sets it, because it runs one test
+/// at a time.
 const ALONE: &str = "TARTAN_PROMISED_TIMES";
 
-/// A row of the table: what, figure, aim.
+/// Prints a table row with a measurement's name, its result, and its target.
 pub fn row(what: &str, figure: &str, aim: &str) {
     println!("| {what} | {figure} | {aim} |");
 }
 
-/// A row with a time that Tartan promises. `cargo xtask soak` asserts it, where the test has the machine for itself. In CI several labs
-/// share the cores, and the time tells mostly how busy those are.
+/// Prints a row with a time for which Tartan promises a limit. The limit is asserted only under `cargo xtask soak`, where the
+/// test runs alone. In CI several labs share the cores, so the time mostly reflects their load.
 #[track_caller]
 pub fn promised(what: &str, took: Duration, most: Duration) {
     row(what, &format!("{:.1} s", took.as_secs_f64()), &format!("{} s", most.as_secs_f64()));
@@ -39,7 +40,7 @@ pub fn header() {
     println!("| Measurement | Result | Aim |\n|---|---|---|");
 }
 
-/// Returns the text of an aim, marked if it was missed.
+/// Returns the text of a benchmark target, marked if the target was missed.
 pub fn aim(text: &str, is_met: bool) -> String {
     if is_met { text.into() } else { format!("{text}: **missed**") }
 }
@@ -50,13 +51,13 @@ pub fn below(what: &str, value: f64, limit: f64, unit: &str) {
     row(what, &format!("{value:.digits$} {unit}"), &aim(&format!("< {limit} {unit}"), value < limit));
 }
 
-/// Prints a row with memory that should be below a limit in MB.
+/// Prints a row with a memory size, given in KiB, that should be below `limit` MB.
 pub fn memory(what: &str, kib: u64, limit: f64) {
     below(what, kib as f64 * 1024.0 / 1e6, limit, "MB");
 }
 
-/// Prints a row with the median and the 99th percentile, or the maximum if there are too few samples for that percentile. Each
-/// aim is a percentile with its limit in milliseconds.
+/// Prints a row with the median and the 99th percentile, or the maximum if there are fewer than 100 samples. Each target in
+/// `aims` is a percentile with its limit in milliseconds.
 pub fn spread(what: &str, mut times: Vec<Duration>, aims: &[(u8, f64)]) {
     let name = |percentile: u8| if percentile == 100 { "max".into() } else { format!("p{percentile}") };
     let count = times.len();
@@ -69,22 +70,22 @@ pub fn spread(what: &str, mut times: Vec<Duration>, aims: &[(u8, f64)]) {
     row(what, &figure, &aims.iter().map(marked).collect::<Vec<_>>().join(", "));
 }
 
-/// The value below which this share of the times lies, in milliseconds.
+/// Returns a quantile of the times in milliseconds. `share` is between 0 and 1, such as 0.5 for the median.
 pub fn quantile(times: &mut [Duration], share: f64) -> f64 {
     times.sort();
     let at = ((times.len() as f64 * share).ceil() as usize).clamp(1, times.len()) - 1;
     times[at].as_secs_f64() * 1e3
 }
 
-/// User and system time of a process, also of threads that have ended.
+/// Returns the user and system CPU time of a process, including threads that have exited.
 pub fn cpu(pid: i32) -> Duration {
-    let clock = clock_getcpuclockid(Pid::from_raw(pid)).expect("the process is there");
+    let clock = clock_getcpuclockid(Pid::from_raw(pid)).expect("the process should exist");
     Duration::from(clock.now().expect("its clock"))
 }
 
-/// How often the threads of a process have waited for something, or for the time to come.
+/// Returns the number of voluntary context switches of all threads in a process.
 pub fn switches(pid: i32) -> u64 {
-    let tasks = fs::read_dir(format!("/proc/{pid}/task")).expect("the process is there");
+    let tasks = fs::read_dir(format!("/proc/{pid}/task")).expect("the process should exist");
     let statuses = tasks.filter_map(|task| fs::read_to_string(task.ok()?.path().join("status")).ok());
     let number = |status: String| {
         status
@@ -94,14 +95,14 @@ pub fn switches(pid: i32) -> u64 {
     statuses.filter_map(number).sum()
 }
 
-/// Resident memory of a process in KiB.
+/// Returns the resident memory of a process in KiB.
 pub fn resident_kib(pid: i32) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the agent is there");
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the agent should be running");
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("a line");
     line.trim().trim_end_matches(" kB").parse().expect("a number")
 }
 
-/// Memory in KiB, as people read it.
+/// Formats a memory size, given in KiB, as megabytes.
 pub fn megabytes(kib: u64) -> String {
     format!("{:.1} MB", kib as f64 * 1024.0 / 1e6)
 }

@@ -1,4 +1,4 @@
-//! Three nodes fill a pool that has a single block, while their agents are killed at random.
+//! An IPAM stress test: three nodes fill a pool that has a single block, while their agents are killed at random.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,25 +11,25 @@ use nix::sys::signal::Signal;
 
 use crate::{Chance, Lab, holds_within};
 
-/// The value of `spec.pools` for such a network.
+/// The `pools` setting for a network with a single address block.
 pub const ONE_BLOCK: &str = "pools=[{cidr: 10.9.0.0/27, blockSize: 27}]";
-/// A block's first two addresses and its last one are not for pods.
+/// The number of pod addresses in the block. Its first two addresses and its last one are reserved.
 const CAPACITY: usize = 29;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A lab with the pool [`ONE_BLOCK`] and no pods.
+/// The pool-filling test, on a lab with the pool [`ONE_BLOCK`] and no pods.
 pub struct Fill<'a> {
-    /// The lab.
     pub lab: &'a Lab,
-    /// The nodes that get pods, each with the directory of its programs.
+    /// The nodes that get pods, each with the directory of its Tartan binaries.
     pub nodes: &'a [(&'a str, &'a Path)],
-    /// Adds a pod with a name to a node, and returns whether that succeeded.
+    /// A function of a node name and a pod name that adds the pod, and returns true on success.
     pub add: &'a (dyn Fn(&str, &str) -> bool + Sync),
 }
 
-/// Runs the agent in `old` on one of four nodes, and fills the pool from the other three.
+/// Runs the older agent from the directory `old` on one of four nodes, and fills the pool from the other three.
 pub fn fill_beside_older_agent(lab: &Lab, old: &Path, add: &(dyn Fn(&str, &str) -> bool + Sync)) {
-    // The block has two spare addresses for borrowing nodes. The older agent returns the pod address that the third one took.
+    // The block has only two spare addresses for nodes that borrow from it, so the third such node took a pod address. Run the
+    // older agent on that node: it releases the address, which makes the whole pool available to pods.
     let has_pod_address = |node: &&str| {
         lab.blocks("n1", node)
             .iter()
@@ -37,7 +37,7 @@ pub fn fill_beside_older_agent(lab: &Lab, old: &Path, add: &(dyn Fn(&str, &str) 
     };
     let find = || ["n1", "n2", "n3", "n4"].into_iter().find(has_pod_address);
     assert!(holds_within(TIMEOUT, || find().is_some()), "{}", lab.verb("n1", &["ipam"]).stdout);
-    let older = find().expect("it was there");
+    let older = find().expect("the node was just found");
     lab.end_agent(older, Signal::SIGTERM);
     lab.start_agent_of(old, older);
     let others = ["n1", "n2", "n3", "n4"].into_iter().filter(|node| *node != older);
@@ -59,7 +59,7 @@ impl Fill<'_> {
         for (pod, ..) in &pods {
             self.lab.lab(&["pod", "rm", pod]).ok();
         }
-        // An address that another node did not return would be missing now.
+        // Refilling from one node fails if another node has not returned a borrowed address.
         self.fill("b", &nodes[nodes.len() - 1..]);
         self.assert_full();
         kills
@@ -87,7 +87,7 @@ impl Fill<'_> {
         })
     }
 
-    /// Adds an equal share of pods to each node at the same time. As a kubelet does, it tries again after a failure.
+    /// Adds an equal share of pods to each node concurrently. Like a kubelet, it retries after a failure.
     fn fill(&self, prefix: &str, nodes: &[&str]) {
         let attempts = &AtomicUsize::new(0);
         thread::scope(|scope| {
@@ -108,7 +108,8 @@ impl Fill<'_> {
         });
     }
 
-    /// Returns each pod with its node and its address.
+    /// Asserts that every address is assigned exactly once and that all pods reach each other. Returns each pod's name, node
+    /// and address.
     fn assert_full(&self) -> Vec<(String, String, IpAddr)> {
         let status = self.lab.lab(&["status", "-o", "json"]).ok().json();
         let text = |value: &serde_json::Value| value.as_str().expect("text").to_owned();

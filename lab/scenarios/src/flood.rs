@@ -1,4 +1,5 @@
-//! Datagrams from an allowed and a denied pod. Each has a new port, so that policies evaluate it.
+//! A flood of datagrams from an allowed pod and a denied pod. Each datagram goes to a new port, so that it starts a new flow
+//! and policies evaluate it.
 
 use std::net::{IpAddr, UdpSocket};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -10,7 +11,8 @@ use crate::{Lab, inside};
 
 const PORTS: std::ops::Range<u16> = 20_000..22_000;
 
-/// The numbers of datagrams that each client has sent, and that the servers have received from them.
+/// The result of a flood: the number of datagrams that each client sent, and the numbers that the servers received from each
+/// client.
 #[derive(Debug, Clone, Copy)]
 pub struct Flood {
     sent: u64,

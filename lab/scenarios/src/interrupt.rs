@@ -1,4 +1,4 @@
-//! Ctrl-C in the middle of a test: the labs of this process go before it does.
+//! Ctrl-C handling for tests: takes down this process's labs before the process exits.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -13,26 +13,27 @@ use signal_hook::low_level::pipe;
 
 use crate::programs;
 
-/// The exit code of a program that Ctrl-C has ended.
+/// The conventional exit code after SIGINT (128 + 2).
 const INTERRUPTED: i32 = 130;
 
-/// The labs that may be up.
+/// The names of the labs that this process has brought up, which may still be running.
 static LABS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-/// Held by everything that changes a lab; whoever ends the process takes all of it.
+/// Read-locked by every operation that changes a lab. The cleanup after a signal takes the write lock.
 static GOING_ON: RwLock<()> = RwLock::new(());
 static WATCHED: Once = Once::new();
 
-/// As long as this lives, the process is not ended by a signal. Once a signal has come nobody gets it any more.
+/// Returns a guard that delays the cleanup after a signal until the guard is dropped. Once the cleanup has started, this blocks
+/// forever.
 pub(crate) fn going_on() -> RwLockReadGuard<'static, ()> {
-    GOING_ON.read().expect("nobody panics with it")
+    GOING_ON.read().expect("the lock should not be poisoned")
 }
 
-/// Has this lab taken down when a signal ends the process.
+/// Registers a lab to be taken down when the process receives SIGINT, SIGTERM or SIGHUP.
 pub(crate) fn take_along(lab: &str) {
     WATCHED.call_once(|| {
         let (mut heard, told) = UnixStream::pair().expect("a pair of sockets");
         for signal in [SIGINT, SIGTERM, SIGHUP] {
-            pipe::register(signal, told.try_clone().expect("a descriptor")).expect("to hear of signals");
+            pipe::register(signal, told.try_clone().expect("a descriptor")).expect("to register a signal handler");
         }
         thread::spawn(move || {
             if heard.read(&mut [0]).is_ok() {
@@ -40,15 +41,15 @@ pub(crate) fn take_along(lab: &str) {
             }
         });
     });
-    LABS.lock().expect("nobody panics with it").insert(lab.into());
+    LABS.lock().expect("the lock should not be poisoned").insert(lab.into());
 }
 
-/// Nothing changes a lab any more, and the labs go.
+/// Waits for running lab operations and blocks new ones, takes down all labs, and exits.
 fn end() -> ! {
     let _all = GOING_ON.write();
     for lab in LABS.lock().iter().flat_map(|labs| labs.iter()) {
         let mut down = Command::new(programs().join("tartan"));
-        // Another Ctrl-C is not for it.
+        // Use a separate process group, so that a second Ctrl-C does not interrupt the cleanup.
         down.args(["lab", "down", "--name", lab]).stdin(Stdio::null()).process_group(0);
         if !down.status().is_ok_and(|status| status.success()) {
             eprintln!("lab {lab} is not down; try: tartan lab down --name {lab}");

@@ -1,10 +1,11 @@
-//! What pods leave on a node.
+//! Counts the per-pod state on a node, to detect leaks.
 
 use tartan_store::{Sqlite, Store};
 
 use crate::Lab;
 
-/// How many links, routes, FDB entries, endpoints, records and entries in the store pods have on a node.
+/// Returns the numbers of pod links, routes, FDB entries, endpoints and local records on a node, and of endpoint entries in the
+/// cluster store.
 #[track_caller]
 pub fn left_of_pods(lab: &Lab, node: &str) -> [usize; 6] {
     let count = |command: &[&str], word: &str| {

@@ -1,10 +1,10 @@
-//! What the scenarios share: a lock on the machine, a lab that is taken down by itself, probes and traces.
+//! Shared helpers for the scenario tests: a machine-wide lock, labs that clean up after themselves, probes and traces.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "this is test code: to fail is its work"
+    reason = "test helpers panic on failure"
 )]
 
 mod agents;
@@ -73,28 +73,32 @@ pub use visitor::{Host, IN_ANOTHER_ROOT, Seen};
 pub use wire::{Heard, SECRET, Wire};
 pub use witness::{State, Witness};
 
-/// Set by `cargo xtask test`, which holds the lock for its tests: shared by several labs, or alone for one.
+/// The environment variable that `cargo xtask test` sets when it holds the lock on behalf of its tests, either shared among
+/// several labs or exclusively for one.
 const LOCK_HELD: &str = "TARTAN_TEST_LOCK_HELD";
 
-/// While this lives, no test runs beside this one that its caller did not allow.
+/// A guard for the machine-wide test lock. While it exists, no other test runs, except those that `cargo xtask test` schedules
+/// in parallel.
 pub struct Lock {
     _file: Option<Flock<File>>,
 }
 
-/// Waits until no other test uses the machine's network, unless the caller of this program holds the lock.
+/// Takes the machine-wide lock, waiting until no other test uses the network. Returns immediately if the parent process holds
+/// the lock.
 pub fn lock() -> Lock {
     if std::env::var_os(LOCK_HELD).is_some() {
         return Lock { _file: None };
     }
-    // Another user may have made it, whose file root may open and not create (`fs.protected_regular`, proc_sys_fs(5)).
+    // Try to open first: if another user owns the file, even root cannot open it with `O_CREAT` (`fs.protected_regular`,
+    // proc_sys_fs(5)).
     let path = "/run/lock/tartan-test";
     let file = File::open(path).or_else(|_| File::create(path)).expect("/run/lock can be written");
     let locked = Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, error)| error);
     Lock { _file: Some(locked.expect("a lock")) }
 }
 
-/// Does something in a network namespace, named by its file.
+/// Runs a closure in the network namespace at the path `netns`, and returns its result.
 pub fn inside<T: Send>(netns: &Path, run: impl FnOnce() -> T + Send) -> T {
     let netns = netns::open(netns).expect("the namespace");
-    netns::run_in(netns.as_fd(), run).expect("to enter it")
+    netns::run_in(netns.as_fd(), run).expect("to enter the namespace")
 }

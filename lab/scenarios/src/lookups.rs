@@ -1,13 +1,13 @@
-//! A mock DNS server and its clients, for tests of rules by DNS name.
+//! A mock DNS server and its clients, for testing policy rules that match DNS names.
 //!
-//! The server answers a name whose first label ends with a number, such as `h7.example.test`, with that [`server_address`].
-//! The label's beginning selects a special answer:
+//! If a name's first label ends with a number, as in `h7.example.test`, the server answers with the [`server_address`] for that
+//! number. The text before the number can select a special answer:
 //!
 //! | Label | Answer |
 //! |---|---|
 //! | `alias7` | A CNAME record for `h7.cdn.test`, and its address |
-//! | `stray7` | The address, but in a record for `h7.allowed.test`, to which no CNAME record leads |
-//! | `wrongid7` | The address, with another ID than the query's |
+//! | `stray7` | The address, but in a record for `h7.allowed.test`, which no CNAME record points to |
+//! | `wrongid7` | The address, with an ID that differs from the query's |
 //! | `many7` | [`MANY`] addresses, beginning with this one |
 //! | `brief7` | The address with a TTL of 1 s |
 //! | `silent7` | None |
@@ -26,19 +26,20 @@ use tartan_model::{Cidr, Family};
 
 use crate::{Lab, inside, outside_address};
 
-/// The number of addresses in an answer that needs several fragments or segments.
+/// The number of addresses in the answer for `many7`, large enough to need several IP fragments or TCP segments.
 pub const MANY: u32 = 150;
 /// The range of the IPv6 addresses in answers.
 const IPV6_SERVERS: &str = "2001:db8:100::/64";
-/// The addresses of a lab's outside host.
+/// The IPv4 and IPv6 addresses of the lab's outside host, which runs the mock DNS server.
 pub const RESOLVER: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2));
 pub const RESOLVER_V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 2));
-/// How long a client waits for an answer or a connection that must come, and for one that must not.
+/// Client timeouts: a long one for an answer or connection that is expected to succeed, and a short one for one that is
+/// expected to fail.
 pub const PATIENCE: Duration = Duration::from_secs(10);
 pub const GLANCE: Duration = Duration::from_millis(250);
 
 impl Lab {
-    /// Runs the mock server on the outside host, which gets all addresses of its answers.
+    /// Runs the mock DNS server on the outside host, and routes all addresses in its answers to that host.
     #[track_caller]
     pub fn serve_outside_names(&self) {
         self.add_outside_addresses();
@@ -50,7 +51,7 @@ impl Lab {
     }
 }
 
-/// Returns a Calico policy by which the pods of an app may reach only DNS servers and these names.
+/// Returns a Calico policy that allows the pods of an app to reach only DNS servers and these domain names.
 pub fn only_names(app: &str, names: &[&str]) -> Value {
     let dns = |protocol| json!({"action": "Allow", "protocol": protocol, "destination": {"ports": [53]}});
     let egress = [dns("UDP"), dns("TCP"), json!({"action": "Allow", "destination": {"domains": names}})];
@@ -58,7 +59,7 @@ pub fn only_names(app: &str, names: &[&str]) -> Value {
     json!({"apiVersion": "projectcalico.org/v3", "kind": "NetworkPolicy", "metadata": {"name": app}, "spec": spec})
 }
 
-/// Returns the address for the number in a name.
+/// Returns the address that the mock server answers for a name with this number.
 pub fn server_address(family: Family, number: u32) -> IpAddr {
     match family {
         Family::Ipv4 => outside_address(number).into(),
@@ -129,7 +130,7 @@ pub fn serve_names(netns: &Path, address: SocketAddr) {
     });
 }
 
-/// Echoes the data of TCP connections to a port of every address, until the process ends.
+/// Runs a TCP echo server on `port` of all addresses in a network namespace, until the process exits.
 pub fn serve_echo(netns: &Path, port: u16) {
     serve_streams(netns, (Ipv6Addr::UNSPECIFIED, port).into(), |stream| {
         io::copy(&mut &stream, &mut &stream).map(drop)
@@ -151,7 +152,7 @@ fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     stream.read_exact(&mut message).map(|()| message)
 }
 
-/// Writes a message in several segments.
+/// Writes a length-prefixed DNS message, split into several TCP segments.
 fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
     stream.set_nodelay(true)?;
     stream.write_all(&(message.len() as u16).to_be_bytes())?;
@@ -188,7 +189,7 @@ impl Stub {
         Stub { transport: Transport::Tcp(stream), id: 0 }
     }
 
-    /// Sends one query, and returns all addresses of the next answer, whatever its ID and names are.
+    /// Sends one query, and returns all addresses in the next answer, without checking its ID or names.
     ///
     /// # Errors
     /// Fails if no answer comes in time.
@@ -210,7 +211,7 @@ impl Stub {
     }
 }
 
-/// Returns how many SYNs the current thread's network namespace has sent again.
+/// Returns the number of SYN retransmissions in the current thread's network namespace.
 pub fn repeated_syns() -> u64 {
     let text = std::fs::read_to_string("/proc/thread-self/net/netstat").expect("the kernel's counters");
     let mut lines = text.lines().map(str::split_whitespace);

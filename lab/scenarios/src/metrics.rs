@@ -1,4 +1,4 @@
-//! Metrics: what an agent serves on a socket, and what the reference says.
+//! Helpers that read an agent's metrics from its Unix socket, and compare them with `docs/reference/metrics.md`.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -7,23 +7,23 @@ use std::path::Path;
 use std::time::Duration;
 
 const REFERENCE: &str = include_str!("../../../docs/reference/metrics.md");
-/// How long an agent may take to answer.
+/// Timeout for reading the agent's response.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Returns the status and the body of a page that an agent serves.
+/// Sends an HTTP GET request to an agent's Unix socket, and returns the status code and the body.
 #[track_caller]
 pub fn get(socket: &Path, path: &str, accept: &str) -> (u16, String) {
     let mut stream = UnixStream::connect(socket).expect("the socket");
-    stream.set_read_timeout(Some(PATIENCE)).expect("to set a limit");
+    stream.set_read_timeout(Some(PATIENCE)).expect("to set a timeout");
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nAccept: {accept}\r\n\r\n");
-    stream.write_all(request.as_bytes()).expect("to ask");
+    stream.write_all(request.as_bytes()).expect("to send the request");
     let mut answer = String::new();
     stream.read_to_string(&mut answer).expect("an answer");
     let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
     (head.split(' ').nth(1).expect("a status").parse().expect("a number"), body.into())
 }
 
-/// Returns every sample that an agent serves, by its name with its labels.
+/// Returns the value of every sample that an agent serves, keyed by metric name and labels.
 #[track_caller]
 pub fn samples(socket: &Path) -> BTreeMap<String, f64> {
     let text = text(socket);
@@ -31,7 +31,7 @@ pub fn samples(socket: &Path) -> BTreeMap<String, f64> {
     samples.map(|(name, value)| (name.into(), value.parse().expect("a number"))).collect()
 }
 
-/// Returns the metrics that an agent serves: types by name.
+/// Returns the type of each metric that an agent serves, keyed by metric name.
 #[track_caller]
 pub fn exposed(socket: &Path) -> BTreeMap<String, String> {
     let text = text(socket);
@@ -39,7 +39,7 @@ pub fn exposed(socket: &Path) -> BTreeMap<String, String> {
     types.map(|(name, kind)| (name.into(), kind.into())).collect()
 }
 
-/// Returns the metrics of the reference: types by name.
+/// Returns the type of each metric in the reference documentation, keyed by metric name.
 pub fn reference() -> BTreeMap<String, String> {
     let row = |line: &str| {
         let mut cells = line.strip_prefix("| `")?.split('|').map(str::trim);
@@ -48,7 +48,7 @@ pub fn reference() -> BTreeMap<String, String> {
     REFERENCE.lines().filter_map(row).collect()
 }
 
-/// Asserts that the metrics with this prefix that an agent serves are those of the reference.
+/// Asserts that the metrics with this prefix that an agent serves match the reference documentation in name and type.
 #[track_caller]
 pub fn assert_complete(socket: &Path, prefix: &str) {
     let of_these = |metrics: BTreeMap<String, String>| -> BTreeMap<String, String> {

@@ -1,4 +1,4 @@
-//! A router that translates between a node and the wire.
+//! A NAT router between a node and the lab's underlay network.
 
 use std::os::fd::AsRawFd;
 use std::process::Command;
@@ -9,16 +9,16 @@ use crate::inside;
 use crate::{Lab, run_command};
 
 impl Lab {
-    /// Puts a node behind a router that translates, as a machine in a home or a cloud is: its own address is nobody
-    /// else's business, and the ports of both tunnels at the router's address lead to it.
+    /// Puts a node behind a NAT router, like a machine at home or in a cloud. The node gets a private address, and the UDP
+    /// ports of both tunnels are forwarded to it from the address `public`.
     #[track_caller]
     pub fn put_behind_nat(&self, node: &str, public: &str) {
-        // The lab takes what is called so down with itself.
+        // Namespaces with this prefix are deleted when the lab is taken down.
         let nat = format!("tartan-{}_nat", self.name());
         let node = format!("tartan-{}_{node}", self.name());
-        // The rules come first: a flow that is tracked while they are being loaded stays untranslated for as long as it lasts.
-        // Peers still send to the node's old address. If the router forwarded such a packet, it would treat the node's own packets as
-        // replies, and give them the old address.
+        // Load the NAT rules first: a flow that conntrack sees before they are loaded is never translated. Peers still send to
+        // the node's old address. If the router forwarded such a packet, it would treat the node's own packets as replies, and
+        // give them the old address.
         let script = format!(
             "set -e
              ip netns add {nat}
@@ -41,7 +41,7 @@ impl Lab {
         run_command(Command::new("sh").args(["-c", &script])).ok();
     }
 
-    /// Makes a NAT router forget all connections, as a restart does.
+    /// Flushes a NAT router's conntrack table, as a restart would.
     pub fn flush_router(&self, router: &str) {
         // A netlink header with IPCTNL_MSG_CT_DELETE and NLM_F_REQUEST | NLM_F_ACK, and an empty `nfgenmsg`.
         let request =
@@ -61,7 +61,7 @@ impl Lab {
         assert_eq!(answer.get(16..20), Some(&[0; 4][..]), "the kernel flushes the table");
     }
 
-    /// Runs a shell script on a router, or on the lab's wire.
+    /// Runs a shell script in the network namespace of a router, or in the lab's underlay namespace `wire`.
     #[track_caller]
     pub fn on_router(&self, router: &str, script: &str) {
         run_command(Command::new("ip").args([

@@ -1,4 +1,4 @@
-//! The Debian package, packed of the programs under test.
+//! Builds the Debian package from the binaries under test.
 
 use std::fs;
 use std::path::Path;
@@ -8,9 +8,10 @@ use tempfile::TempDir;
 
 use crate::{programs, run_command};
 
-/// The name that the package gets.
+/// The file name of the built package.
 pub const PACKAGE: &str = "tartan.deb";
-/// Fills the current folder with the programs of `$1`, and packs it as `$2`. That agent notifies no service manager.
+/// A script that installs the binaries from `$1` into the current directory, and builds the package `$2`. The unit is not
+/// `Type=notify`, because the 0.1.0 agent does not notify systemd.
 const PACK_0_1_0: &str = r#"
 umask 022; chmod 755 .
 install -Ds "$1/tartand" usr/sbin/tartand
@@ -23,7 +24,7 @@ printf 'Package: tartan\nVersion: 0.1.0~\nArchitecture: all\nMaintainer: Tartan\
 dpkg-deb --build --root-owner-group -Znone . "$2"
 "#;
 
-/// Packs the programs of a folder. Returns the folder with the package.
+/// Builds the package from the binaries in `programs_in`, and returns the directory that contains it.
 #[track_caller]
 pub fn pack(programs_in: &Path) -> TempDir {
     let to = tempfile::tempdir().expect("a folder");
@@ -33,7 +34,8 @@ pub fn pack(programs_in: &Path) -> TempDir {
     to
 }
 
-/// Packs the programs of release 0.1.0, which had no package, at the places of today's. Returns the folder with the package.
+/// Builds a package from the binaries of release 0.1.0, which shipped without one, using the current install paths. Returns the
+/// directory that contains the package.
 #[track_caller]
 pub fn pack_0_1_0(programs_in: &Path) -> TempDir {
     let (tree, to) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
@@ -43,7 +45,7 @@ pub fn pack_0_1_0(programs_in: &Path) -> TempDir {
     to
 }
 
-/// `cargo xtask dist`, which leaves what it makes in a folder.
+/// Returns a command that runs `cargo xtask dist` with the output directory `to`.
 pub fn dist(to: &Path) -> Command {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().expect("the workspace");
     let mut command = Command::new(programs().join("xtask"));

@@ -1,4 +1,4 @@
-//! The plugin, called as a runtime calls it.
+//! Calls the CNI plugin directly, as a container runtime would.
 
 use std::io::Write;
 use std::net::IpAddr;
@@ -12,21 +12,21 @@ use tartan_kernel::netns;
 
 use crate::{Lab, Run, interrupt, programs};
 
-/// A container that the plugin is called for, with a network namespace of its own.
+/// A simulated container for CNI calls, with its own network namespace.
 pub struct Container {
     id: String,
     name: String,
     socket: PathBuf,
     interface: String,
-    /// The network by the runtime's name.
+    /// The name of the CNI configuration list, which is the runtime's name for the network.
     list: String,
     network: String,
-    /// Whether the namespace goes with this.
+    /// True if this value owns the network namespace and removes it on drop.
     first: bool,
 }
 
 impl Container {
-    /// Makes the namespace of a container on a node of a lab.
+    /// Creates the network namespace of a container on a lab node.
     pub fn make(lab: &Lab, node: &str, number: usize) -> Container {
         let _going_on = interrupt::going_on();
         let name = format!("tartan-{}_test_c{number}", lab.name());
@@ -36,62 +36,63 @@ impl Container {
         Container { id, name, socket: lab.file(node, "tartand.sock"), interface, list, network, first: true }
     }
 
-    /// Another interface of the same container, in a network by our and the runtime's name.
+    /// Returns a handle for another interface of the same container. `network` is Tartan's name for the network, and `list` is
+    /// the runtime's.
     pub fn beside(&self, interface: &str, network: &str, list: &str) -> Container {
         let (id, name, socket) = (self.id.clone(), self.name.clone(), self.socket.clone());
         let [interface, network, list] = [interface, network, list].map(String::from);
         Container { id, name, socket, interface, list, network, first: false }
     }
 
-    /// The same container, for another network.
+    /// Changes the Tartan network that the container is attached to in later CNI calls.
     pub fn into_network(mut self, network: &str) -> Container {
         self.network = network.into();
         self
     }
 
-    /// Runs `ip` in the namespace, which must succeed.
+    /// Runs `ip` in the container's network namespace and returns its output. Panics on failure.
     #[track_caller]
     pub fn ip(&self, args: &str) -> String {
         let mut command = Command::new("ip");
         crate::run_command(command.args(["-n", &self.name]).args(args.split(' '))).ok().stdout
     }
 
-    /// Whether an address answers to a ping from the namespace, within a second, sent from `source`.
+    /// Returns true if `address` answers a ping from the container's address `source` within one second.
     pub fn pings(&self, source: &str, address: &str) -> bool {
         let mut command = Command::new("ip");
         let ping = ["ping", "-n", "-q", "-c", "1", "-W", "1", "-I", source, address];
         crate::run_command(command.args(["netns", "exec", &self.name]).args(ping)).code == 0
     }
 
-    /// Takes the namespace away and makes a new one by the same name.
+    /// Deletes the container's network namespace, and creates a new one with the same name.
     pub fn renew(&self) {
-        netns::remove(&self.name).expect("it is there");
+        netns::remove(&self.name).expect("the namespace should exist");
         netns::create(&self.name).expect("a namespace");
     }
 
-    /// Calls the plugin with more in its configuration.
+    /// Calls the CNI plugin with additional keys in its configuration.
     pub fn call_with(&self, command: &str, more: &[(&str, Value)]) -> Run {
         let mut conf = self.conf();
         more.iter().for_each(|(key, value)| conf[*key] = value.clone());
         run_plugin(&mut self.command(command), &conf).0
     }
 
-    /// Its id.
+    /// Returns the container ID.
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// The path of the namespace.
+    /// Returns the path of the container's network namespace.
     pub fn netns(&self) -> PathBuf {
         Path::new(netns::DIRECTORY).join(&self.name)
     }
 
-    /// Calls the plugin, and says how long that took, its start included.
+    /// Calls the CNI plugin, and returns its result and how long it took, including process startup.
     pub fn call(&self, command: &str) -> (Run, Duration) {
         run_plugin(&mut self.command(command), &self.conf())
     }
 
-    /// The plugin's command line and environment.
+    /// Returns the command that runs the CNI plugin, with the `CNI_*` environment variables for this container.
     pub fn command(&self, command: &str) -> Command {
         let mut plugin = Command::new(programs().join("tartan-cni"));
         plugin
@@ -104,20 +105,20 @@ impl Container {
         plugin
     }
 
-    /// What the plugin gets on its standard input.
+    /// Returns the network configuration that the plugin reads from its standard input.
     pub fn conf(&self) -> Value {
         json!({"cniVersion": "1.1.0", "name": self.list, "type": "tartan-cni", "socket": self.socket,
             "network": self.network})
     }
 
-    /// ADD, which must succeed: the result.
+    /// Runs CNI ADD and returns its result. Panics on failure.
     #[track_caller]
     pub fn add(&self) -> Value {
         self.call("ADD").0.ok().json()
     }
 
-    /// Adds the container as a pod of the namespace `default`, whose label `app` is its name without final digits. It gets
-    /// these addresses, or any if there are none. Returns its addresses.
+    /// Adds the container as a pod in the namespace `default`, and returns its addresses. The pod's `app` label is its name
+    /// without trailing digits. It requests `addresses`, or lets IPAM choose if that is empty.
     #[track_caller]
     pub fn add_as(&self, name: &str, addresses: &[IpAddr]) -> Vec<IpAddr> {
         let (mut conf, app) = (self.conf(), name.trim_end_matches(char::is_numeric));
@@ -137,7 +138,7 @@ impl Container {
             .collect()
     }
 
-    /// DEL, which must succeed.
+    /// Runs CNI DEL. Panics on failure.
     #[track_caller]
     pub fn del(&self) {
         self.call("DEL").0.ok();
@@ -147,13 +148,13 @@ impl Container {
 impl Drop for Container {
     fn drop(&mut self) {
         if self.first {
-            // What is gone already need not be removed.
+            // Ignore errors: the namespace may be gone already.
             let _ = netns::remove(&self.name);
         }
     }
 }
 
-/// Runs a plugin's command with a configuration on its standard input.
+/// Runs a CNI plugin with `conf` on its standard input, and returns its result and how long it took.
 pub fn run_plugin(command: &mut Command, conf: &Value) -> (Run, Duration) {
     let _going_on = interrupt::going_on();
     let start = Instant::now();
@@ -161,7 +162,7 @@ pub fn run_plugin(command: &mut Command, conf: &Value) -> (Run, Duration) {
     (output.into(), start.elapsed())
 }
 
-/// Starts a plugin's command with a configuration on its standard input.
+/// Starts a CNI plugin with `conf` on its standard input, without waiting for it.
 pub fn start_plugin(command: &mut Command, conf: &Value) -> Child {
     let mut child = command
         .stdin(Stdio::piped())
@@ -169,7 +170,7 @@ pub fn start_plugin(command: &mut Command, conf: &Value) -> Child {
         .stderr(Stdio::piped())
         .spawn()
         .expect("the plugin starts");
-    // A plugin that stops reading says why.
+    // Ignore write errors: a plugin that exits early reports the reason in its output.
     let _ = child.stdin.take().expect("a pipe").write_all(conf.to_string().as_bytes());
     child
 }

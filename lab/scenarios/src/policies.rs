@@ -1,11 +1,12 @@
-//! Policies: labs that have them, pods that they tell apart by the label `app`, and objects as they are applied or written.
+//! Helpers for policy tests: creating labs with policy enabled, adding pods with an `app` label, and building and applying
+//! policies.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
 
 use crate::{Lab, programs};
 
-/// A lab with policy on two nodes, with no pods.
+/// Brings up a dual-stack lab with two nodes, policy enabled, and no pods.
 #[track_caller]
 pub fn lab(name: &str, attachment: &str) -> Lab {
     let attachment = format!("attachment={attachment}");
@@ -13,7 +14,7 @@ pub fn lab(name: &str, attachment: &str) -> Lab {
     Lab::up(name, &args)
 }
 
-/// Makes pods of namespace `default`, each `name@node` with the label `app` as its name.
+/// Creates pods in the namespace `default`, each given as `name@node`. Each pod's `app` label is its name.
 #[track_caller]
 pub fn add_pods(lab: &Lab, pods: &[&str]) {
     for pod in pods {
@@ -23,17 +24,17 @@ pub fn add_pods(lab: &Lab, pods: &[&str]) {
     }
 }
 
-/// Applies objects, and waits until every agent has them in its kernel.
+/// Applies objects, and waits until every agent has programmed them into the kernel.
 #[track_caller]
 pub fn apply(lab: &Lab, objects: &str) {
     let mut tartan = Command::new(programs().join("tartan"));
     tartan.args(["--lab", lab.name(), "--node", "n1", "apply", "--wait", "-f", "-"]);
-    let mut child = tartan.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("it starts");
+    let mut child = tartan.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("tartan should start");
     child.stdin.take().expect("a pipe").write_all(objects.as_bytes()).expect("to write");
-    assert!(child.wait().expect("it ends").success(), "{objects}");
+    assert!(child.wait().expect("tartan should exit").success(), "{objects}");
 }
 
-/// A policy for what pods of an app receive: from pods of these apps only.
+/// Returns the YAML of a NetworkPolicy that allows ingress to the pods of `app` only from the pods of the apps in `from`.
 pub fn only_from(app: &str, from: &[&str]) -> String {
     let peers: Vec<String> =
         from.iter().map(|app| format!("{{podSelector: {{matchLabels: {{app: {app}}}}}}}")).collect();
@@ -47,8 +48,8 @@ pub fn only_from(app: &str, from: &[&str]) -> String {
     )
 }
 
-/// The same as an entry of the store: a policy of namespace `default` by which pods of a label, as in `app=web`, receive
-/// from pods of another only; if there is none, from nobody.
+/// Returns the store entry of a NetworkPolicy in the namespace `default`. It allows ingress to pods with the label `to`, such
+/// as `app=web`, only from pods with the label `from`. If `from` is `None`, it denies all ingress.
 pub fn entry(name: &str, to: &str, from: Option<&str>) -> (String, Option<Vec<u8>>) {
     let labels = |label: &str| {
         let (key, value) = label.split_once('=').expect("key=value");

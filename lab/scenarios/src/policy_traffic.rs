@@ -1,4 +1,4 @@
-//! Tests policies with real packets: places listen on a set of ports, and questions try to reach them.
+//! Tests policies with real packets: pods, nodes and an outside host listen on a set of ports, and try to reach each other.
 
 mod listeners;
 mod messages;
@@ -14,12 +14,12 @@ pub use listeners::Listeners;
 
 /// A pod, node or outside host that sends and receives test traffic.
 pub struct Place {
-    /// The name that test cases use.
+    /// The name by which test cases refer to this place.
     pub name: String,
     pub netns: OwnedFd,
-    /// The addresses that it listens on: IPv4 and then IPv6, or one address for all test cases.
+    /// The addresses to listen on: IPv4 and then IPv6, or a single address that is used for both families.
     pub addresses: Vec<IpAddr>,
-    /// The source addresses that pods on other nodes see, in the same order. A node uses its tunnel address.
+    /// The source addresses that pods on other nodes see, in the same order as `addresses`. A node uses its tunnel address.
     pub known_as: Vec<IpAddr>,
 }
 
@@ -36,7 +36,7 @@ impl Place {
         self.name.contains('/')
     }
 
-    /// Returns the node that it is or runs on, or `None` for an outside host.
+    /// Returns the name of this node or of this pod's node, or `None` for an outside host.
     pub fn node(&self) -> Option<&'static str> {
         match self.name.split_once('/') {
             Some((_, pod)) => Some(world::node_of(pod)),

@@ -1,4 +1,4 @@
-//! A stream of numbered packets between two pods, and how many came back.
+//! Measures packet loss by sending a stream of numbered UDP packets between two pods and counting the replies.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -14,61 +14,61 @@ use nix::sys::socket::{setsockopt, sockopt};
 
 use crate::{Lab, inside};
 
-/// The port that answers.
+/// The UDP port on which the target replies.
 pub(crate) const PORT: u16 = 80;
-/// How long an answer may take.
+/// How long to wait for outstanding replies after the last packet.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Bytes of answers that wait until the stream has a turn: it may be kept from the processor for seconds, and that is
-/// no loss.
+/// The receive buffer size in bytes. It is large because the probe's thread may not be scheduled for seconds, which must not
+/// count as packet loss.
 const BACKLOG: usize = 8 << 20;
 
-/// A running stream; it ends with this.
+/// A running stream of numbered UDP packets. It stops on drop.
 pub struct Probe {
-    /// It stops when it has sent so many packets.
+    /// The number of sent packets at which the stream stops.
     end: Arc<AtomicU64>,
-    /// Until it was waited for.
+    /// The sending thread. `None` after it has been joined.
     thread: Option<JoinHandle<Outcome>>,
 }
 
-/// What became of a stream.
+/// The result of a probe: how many packets were sent, and which were lost.
 #[derive(Debug)]
 pub struct Outcome {
-    /// Packets sent.
+    /// The number of packets sent.
     pub sent: u64,
-    /// Those that no answer came to, by number.
+    /// The sequence numbers of the packets that got no reply.
     pub lost: Vec<u64>,
-    /// When each of those was sent, after the beginning.
+    /// The send time of each lost packet, relative to the start of the probe.
     pub lost_at: Vec<Duration>,
-    /// Those of them that the sender's own kernel refused, by number, and why.
+    /// The lost packets that the sender's own kernel refused to send, by sequence number, with the error.
     pub refused: Vec<(u64, Errno)>,
-    /// The beginning.
+    /// The time at which the probe started.
     start: Instant,
 }
 
 impl Probe {
-    /// Sends a datagram to a pod's responder every `interval`, from within a network namespace. What could not be sent
-    /// in time, as we had no turn, is sent at once afterwards.
+    /// Starts sending a datagram to a pod's responder every `interval`, from the network namespace `from`. If the thread is not
+    /// scheduled in time, it sends the overdue datagrams in a burst.
     pub fn start(from: &Path, to: IpAddr, interval: Duration) -> Probe {
         let end = Arc::new(AtomicU64::new(u64::MAX));
         let any: IpAddr = if to.is_ipv4() { [0u8; 4].into() } else { [0u8; 16].into() };
         let socket = inside(from, || UdpSocket::bind((any, 0))).expect("a socket");
-        setsockopt(&socket, sockopt::RcvBufForce, &BACKLOG).expect("room for answers");
+        setsockopt(&socket, sockopt::RcvBufForce, &BACKLOG).expect("a larger receive buffer");
         socket.connect(SocketAddr::new(to, PORT)).expect("to connect");
-        socket.set_nonblocking(true).expect("a socket that does not wait");
+        socket.set_nonblocking(true).expect("a nonblocking socket");
         let shared = end.clone();
         let thread = thread::spawn(move || stream(&socket, interval, &shared));
         Probe { end, thread: Some(thread) }
     }
 
-    /// Ends the stream, waits for the last answers and counts.
+    /// Stops the stream, waits for the last replies, and returns the result.
     pub fn finish(self) -> Outcome {
-        // Once at least: what nothing was sent to is no proof.
+        // Send at least one packet: a probe that sent nothing proves nothing.
         self.finish_after(1)
     }
 
-    /// As [`Probe::finish`], but not before it has sent so many packets.
+    /// Stops the stream like [`Probe::finish`], but only after it has sent at least `packets` packets.
     pub fn finish_after(mut self, packets: u64) -> Outcome {
-        self.end(packets).expect("nobody has waited for it").expect("the stream did not panic")
+        self.end(packets).expect("the thread should not be joined yet").expect("the stream did not panic")
     }
 
     fn end(&mut self, packets: u64) -> Option<thread::Result<Outcome>> {
@@ -84,11 +84,11 @@ impl Drop for Probe {
 }
 
 impl Outcome {
-    /// The longest time for which no answer came. `interval` is that of the packets.
+    /// Returns the duration of the longest outage. `interval` is the time between two packets.
     pub fn longest_gap(&self, interval: Duration) -> Duration {
         let (mut longest, mut begin, mut last) = (Duration::ZERO, Duration::ZERO, None);
         for at in &self.lost_at {
-            // More than a few packets between two losses passed.
+            // A new outage starts if more than a few packets got through since the last loss.
             if last.is_none_or(|last| *at > last + interval * 5) {
                 begin = *at;
             }
@@ -98,7 +98,7 @@ impl Outcome {
         longest
     }
 
-    /// For how long after a moment no answer came yet. `interval` is that of the packets.
+    /// Returns how long the outage at `moment` continued after that moment. `interval` is the time between two packets.
     pub fn gap_after(&self, moment: Instant, interval: Duration) -> Duration {
         let mut end = moment;
         for at in self.lost_at.iter().map(|at| self.start + *at).filter(|at| *at >= moment) {
@@ -111,11 +111,11 @@ impl Outcome {
     }
 }
 
-/// Streams between pods of namespace `default`, each to each other, in every family that the other has.
+/// Probes between all pairs of some pods in the namespace `default`, in both directions and to every address of the target.
 pub struct Probes(Vec<Probe>);
 
 impl Probes {
-    /// Starts them, each as [`Probe::start`].
+    /// Starts a probe from each of these pods to every other one, with [`Probe::start`].
     #[track_caller]
     pub fn between_all(lab: &Lab, pods: &[&str], interval: Duration) -> Probes {
         let addresses: Vec<_> = pods.iter().map(|pod| lab.addresses(&format!("default/{pod}"))).collect();
@@ -128,12 +128,13 @@ impl Probes {
         Probes(pairs.filter(|(from, to)| from != to).flat_map(|(from, to)| pair(from, to)).collect())
     }
 
-    /// How many streams there are.
+    /// Returns the number of probes.
     pub fn count(&self) -> usize {
         self.0.len()
     }
 
-    /// Ends them when each has sent so many packets; none may be lost. Says how many were sent in all.
+    /// Stops each probe once it has sent `at_least` packets, and asserts that none was lost. Returns the total number of
+    /// packets sent.
     #[track_caller]
     pub fn assert_none_lost(self, at_least: u64) -> u64 {
         let mut sent = 0;
@@ -170,7 +171,8 @@ fn stream(socket: &UdpSocket, interval: Duration, end: &AtomicU64) -> Outcome {
     Outcome { sent, lost, lost_at, refused, start }
 }
 
-/// Sends a packet; returns why if the kernel refuses it, which is a loss. That its queue has no room for it is our haste.
+/// Sends a packet, and returns the error if the kernel refuses it, which counts as a loss. A full send queue only means that
+/// the probe sends too fast, so that case is retried.
 fn send(socket: &UdpSocket, number: u64) -> Option<Errno> {
     loop {
         let error = socket.send(number.to_string().as_bytes()).err()?;
@@ -199,7 +201,7 @@ mod tests {
 
     #[test]
     fn a_refused_packet_is_lost_and_says_why() {
-        // Connected to nobody, it cannot send.
+        // The socket is not connected, so every send fails.
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         socket.set_nonblocking(true).unwrap();
         let outcome = stream(&socket, Duration::from_millis(1), &AtomicU64::new(1));

@@ -1,4 +1,4 @@
-//! Where pods get their addresses from, and what becomes of those that were in use before.
+//! Tests of how pods get their addresses, and of what happens when an address is reused.
 
 use std::collections::BTreeSet;
 
@@ -58,7 +58,7 @@ fn three_nodes_fill_one_block() {
     });
 }
 
-/// The older agent cannot borrow, and must not take an address that is in use.
+/// The older agent cannot borrow addresses from another node's block, and must not assign an address that is in use.
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
 fn three_nodes_fill_one_block_beside_an_older_agent() {
@@ -96,7 +96,8 @@ fn older_agents_run_in_new_networks_of_each_preset() {
     }
 }
 
-/// Gives `weave` its default. The agents start without a password.
+/// Gives the agents a shared password and sets `encryption: required`, the default of the `weave` preset. The network cannot
+/// start with that default, because the agents start without a password.
 fn require_encryption(agents: &Agents, lab: &Lab) {
     let file = lab.file("n1", "shared-password");
     run(std::process::Command::new(programs().join("tartan")).args(["encryption", "password"]).arg(&file))
@@ -114,7 +115,8 @@ fn require_encryption(agents: &Agents, lab: &Lab) {
     });
 }
 
-/// A pod that has ended keeps its address in the API, while another pod gets it.
+/// A finished pod keeps its address in the API even after another pod gets it. The new pod must not inherit the old pod's
+/// access.
 #[test]
 fn an_address_that_is_used_again_brings_no_rights_with_it() {
     on_newest("reuse", &[&["10.244.1.0/24"], &["10.244.2.0/29"]], &[], |agents| {
@@ -132,7 +134,7 @@ fn an_address_that_is_used_again_brings_no_rights_with_it() {
             })])
             .unwrap();
         agents.add_pod("n2", "other", &[("app", "foe")]).unwrap();
-        wait_until("the policy holds", CATCH_UP, || {
+        wait_until("the policy is enforced", CATCH_UP, || {
             answers(&netns(agents, "job"), web) && !answers(&netns(agents, "other"), web)
         });
         agents.end_pod("other").unwrap();
@@ -141,7 +143,7 @@ fn an_address_that_is_used_again_brings_no_rights_with_it() {
         let patch = ["patch", "pod", "job", "--subresource=status", "--type=merge", "--patch", &status];
         run(&mut agents.control().kubectl(&patch)).unwrap();
         agents.end_pod("job").unwrap();
-        // A range of eight addresses is soon through.
+        // The node's range has only eight addresses, so the job's address is soon reused.
         let heir = (0..8).find_map(|number| {
             let name = format!("foe{number}");
             let pod = agents.add_pod("n2", &name, &[("app", "foe")]).unwrap();
@@ -151,9 +153,9 @@ fn an_address_that_is_used_again_brings_no_rights_with_it() {
             agents.end_pod(&name).unwrap();
             None
         });
-        let heir = heir.expect("somebody gets the address again");
+        let heir = heir.expect("a new pod reuses the address");
         for _ in 0..20 {
-            assert!(!answers(&netns(agents, &heir), web), "{heir} has the rights of the job before it");
+            assert!(!answers(&netns(agents, &heir), web), "{heir} inherited the access of the finished job");
         }
     });
 }

@@ -1,4 +1,4 @@
-//! Answers of the API that are late, refused, old or empty, and what agents make of them.
+//! Tests of how agents handle API responses that are late, stale or empty, or that are errors.
 
 use std::net::IpAddr;
 use std::process::Command;
@@ -14,23 +14,24 @@ use tartan_scenarios::{holds_within, wait_until};
 
 use crate::stage::{CATCH_UP, RANGES, answers, netns, on_1_20, on_newest, wait_until_full};
 
-/// How long a fault stands once agents have met it. Deletions of custom kinds are believed after a second.
+/// How long a fault stays active after the agents have encountered it. It exceeds the one second after which agents accept the
+/// deletion of a custom resource.
 const TERM: Duration = Duration::from_millis(1500);
-/// The policies that agents follow.
+/// The request path at which agents list and watch NetworkPolicies.
 const POLICIES: &str = "/apis/networking.k8s.io/v1/networkpolicies?";
-/// What nodes tell each other of their pods.
+/// The request path of the NodeEndpoints objects, in which each node publishes its pods.
 const PODS_OF_NODES: &str = "/apis/tartan.dev/v1alpha1/nodeendpoints?";
-/// How soon a new pod is known to other nodes, and how often a node may write of its pods.
+/// Maximum time until other nodes know a new pod, and also the minimum interval between a node's writes of its NodeEndpoints.
 const SECOND: Duration = Duration::from_secs(1);
-/// How soon agents have what was written while the server failed.
+/// Maximum time after the API server recovers until agents apply the changes made during the fault.
 const PROMISE: Duration = Duration::from_secs(5);
-/// Pods that come at once.
+/// Number of pods that are started in a burst.
 const PODS: usize = 20;
 
-/// The labels of a pod that is started again and again.
+/// The labels of the pod `again`, which is restarted during each fault.
 const AGAIN: [(&str, &str); 1] = [("app", "friend")];
 
-/// A policy by which pods `web` receive from pods of an app only.
+/// Returns a NetworkPolicy that allows ingress to the `web` pods only from pods whose `app` label has the given value.
 pub(crate) fn only_from(app: &str) -> Value {
     json!({
         "apiVersion": "networking.k8s.io/v1",
@@ -44,14 +45,15 @@ pub(crate) fn only_from(app: &str) -> Value {
     })
 }
 
-/// The version that all objects have together now.
+/// Returns the API server's current global resource version.
 fn version(agents: &Agents) -> String {
     let list = run(&mut agents.control().kubectl(&["get", "--raw", "/api/v1/pods?limit=1"])).unwrap();
     let list: Value = serde_json::from_str(&list).unwrap();
     list["metadata"]["resourceVersion"].as_str().unwrap().to_owned()
 }
 
-/// Starts the API server again. The new one knows no former state, so that watches that go on from one are told to list (410).
+/// Restarts the API server. The new server has no history, so a watch that resumes from an earlier version gets 410 Gone, and
+/// its client must list again.
 fn forget_the_past(agents: &Agents) {
     let metadata = json!({"name": "newer", "namespace": "default", "labels": {"than": version(agents)}});
     agents.write(&[json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata})]).unwrap();
@@ -62,7 +64,7 @@ fn forget_the_past(agents: &Agents) {
     agents.proxy().hang_up().unwrap();
 }
 
-/// What both nodes make of the two pods that ask.
+/// Returns the output of `tartan explain` on both nodes for connections from the pods `friend` and `foe` to `web`.
 fn explained(agents: &Agents) -> String {
     let tartan = programs().unwrap().join("tartan");
     let lab = agents.name().to_string();
@@ -75,14 +77,14 @@ fn explained(agents: &Agents) -> String {
         .concat()
 }
 
-/// Has the runtime delete and add the interface of a pod that the agent knows. Its labels still count.
+/// Runs CNI DEL and ADD for a pod that the agent already knows, and checks that policies still match the pod's labels.
 fn start_again(agents: &Agents, web: IpAddr, is_allowed: bool, what: &str) {
     agents.end_pod("again").unwrap_or_else(|error| panic!("DEL with {what}: {error:#}"));
     let again = agents.add_pod("n1", "again", &AGAIN);
     let again = again.unwrap_or_else(|error| panic!("ADD with {what}: {error:#}")).addresses[0];
-    wait_until(&format!("the pod has its network and its rights with {what}"), CATCH_UP, || {
+    wait_until(&format!("the pod has connectivity and the expected access with {what}"), CATCH_UP, || {
         let passes = answers(&netns(agents, "again"), web);
-        assert!(is_allowed || !passes, "the pod has more rights than its labels give it with {what}");
+        assert!(is_allowed || !passes, "the pod has more access than its labels allow with {what}");
         answers(&netns(agents, "foe"), again) && passes == is_allowed
     });
 }
@@ -97,7 +99,7 @@ fn answer_wrongly(agents: &Agents) {
     agents.write(&[only_from("friend")]).unwrap();
     let verdicts = || ["friend", "foe"].map(|pod| answers(&netns(agents, pod), web));
     let mut expected = [true, false];
-    wait_until("the policy holds", CATCH_UP, || verdicts() == expected);
+    wait_until("the policy is enforced", CATCH_UP, || verdicts() == expected);
 
     let refused =
         |status, retry_after| Faults { refusal: Some(Refusal { status, retry_after }), ..Faults::default() };
@@ -112,17 +114,17 @@ fn answer_wrongly(agents: &Agents) {
         let (what, is_refusal) = (format!("{fault:?}"), fault.refusal.is_some());
         agents.proxy().set(fault).unwrap();
         forget_the_past(agents);
-        // A watch that goes on is answered as ever, unless everything is refused.
+        // Faults in lists do not affect watches, so count watch requests only if the proxy refuses every request.
         let met = |asked: &[Seen], path: &str| {
             let meets =
                 |seen: &&Seen| seen.path.starts_with(path) && (is_refusal || !seen.path.contains("watch="));
             asked.iter().filter(meets).count()
         };
         let mut asked = Vec::new();
-        wait_until(&format!("both agents meet {what}"), 3 * CATCH_UP, || {
+        wait_until(&format!("both agents encounter {what}"), 3 * CATCH_UP, || {
             assert_eq!(verdicts(), expected, "{what}");
             asked.extend(agents.proxy().seen().unwrap());
-            // A server that has just started has agents come back after 10 s for kinds that were defined.
+            // For custom resources, an API server that has just started tells agents to retry after 10 s.
             met(&asked, POLICIES) >= 2 && met(&asked, PODS_OF_NODES) >= 4
         });
         let begin = Instant::now();
@@ -132,15 +134,16 @@ fn answer_wrongly(agents: &Agents) {
         }
         asked.extend(agents.proxy().seen().unwrap());
         start_again(agents, web, expected[0], &what);
-        // Two agents with some forty watches each, which ask once or twice a second.
+        // Agents must not flood the server: each of the two has about 40 watches, and each watch retries once or twice a
+        // second.
         assert!(!is_refusal || asked.len() < 1000, "{what}: {} requests", asked.len());
         expected.reverse();
         agents.write(&[only_from(if expected[0] { "friend" } else { "foe" })]).unwrap();
         agents.proxy().set(Faults::default()).unwrap();
         let well = Instant::now();
         let holds = holds_within(CATCH_UP, || verdicts() == expected);
-        assert!(holds, "after {what} pass {:?} instead of {expected:?}:\n{}", verdicts(), explained(agents));
-        promised(&format!("a policy holds after {what}"), well.elapsed(), PROMISE);
+        assert!(holds, "after {what} the verdicts are {:?} instead of {expected:?}:\n{}", verdicts(), explained(agents));
+        promised(&format!("a policy is enforced after {what}"), well.elapsed(), PROMISE);
     }
 }
 
@@ -156,7 +159,7 @@ fn wrong_answers_take_nothing_away_on_kubernetes_1_20() {
     on_1_20("answers", &RANGES, answer_wrongly);
 }
 
-/// As some GitOps tools do it. All objects of a kind are deleted with its definition.
+/// Some GitOps tools delete and recreate CRDs. Deleting a CRD also deletes all objects of its kind.
 #[test]
 fn pods_stay_connected_while_the_definitions_are_replaced() {
     on_newest("kinds", &RANGES, &["mtu=1400"], |agents| {
@@ -191,18 +194,18 @@ fn a_new_pod_is_known_within_a_second_and_many_come_in_few_writes() {
         let web: IpAddr = agents.add_pod("n1", "web", &[("app", "web")]).unwrap().addresses[0];
         agents.write(&[only_from("friend")]).unwrap();
         agents.add_pod("n2", "foe", &[("app", "foe")]).unwrap();
-        wait_until("the policy holds", CATCH_UP, || !answers(&netns(agents, "foe"), web));
-        // Whoever was silent for a while is heard at once.
+        wait_until("the policy is enforced", CATCH_UP, || !answers(&netns(agents, "foe"), web));
+        // After a quiet period, a node publishes its next change immediately.
         sleep(2 * SECOND);
         agents.add_pod("n2", "friend", &[("app", "friend")]).unwrap();
-        wait_until("the new pod is let in", SECOND, || answers(&netns(agents, "friend"), web));
+        wait_until("the new pod is allowed", SECOND, || answers(&netns(agents, "friend"), web));
 
         agents.proxy().seen().unwrap();
         let begin = Instant::now();
         for number in 0..PODS {
             agents.add_pod("n2", &format!("p{number}"), &[("app", "friend")]).unwrap();
         }
-        wait_until("the last of them is let in", CATCH_UP, || {
+        wait_until("the last pod is allowed", CATCH_UP, || {
             answers(&netns(agents, &format!("p{}", PODS - 1)), web)
         });
         let took = begin.elapsed();

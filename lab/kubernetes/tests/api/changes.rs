@@ -1,4 +1,4 @@
-//! Changes of the ClusterNetwork that would cause an outage.
+//! Tests of ClusterNetwork changes that would cause an outage.
 
 use serde_json::{Value, json};
 use tartan_kubernetes::{Agents, run};
@@ -11,7 +11,7 @@ fn kubectl(agents: &Agents, words: &[&str]) -> String {
     run(&mut agents.control().kubectl(words)).unwrap()
 }
 
-/// Changes the network, and returns the agents' verdict on the new version.
+/// Patches the ClusterNetwork, and returns the `Accepted` condition that the agents report for the new generation.
 #[track_caller]
 pub(crate) fn edit(agents: &Agents, spec: &Value) -> Value {
     kubectl(

@@ -1,4 +1,5 @@
-//! What a move from Calico leaves in the API, and Calico's kinds that are defined later.
+//! Tests with the objects that a migration from Calico leaves in the API, and with Calico CRDs that are installed after the
+//! agents start.
 
 use std::process::Command;
 use std::time::Duration;
@@ -10,9 +11,10 @@ use tartan_scenarios::{Lab, wait_until};
 use crate::answers::only_from;
 use crate::stage::{CATCH_UP, RANGES, answers, netns, on_newest, wait_until_full};
 
-/// Agents poll for a missing kind after pauses that double. After this time, the next poll is further away than [`SOON`].
+/// How long the agents run before the CRDs are installed. Agents poll for a missing kind with exponential backoff, so after
+/// this time the next poll is more than [`SOON`] away.
 const AGE: Duration = Duration::from_secs(64);
-/// Maximum time until a new kind is followed.
+/// Maximum time until agents enforce objects of a newly defined kind.
 const SOON: Duration = Duration::from_secs(6);
 
 fn define_calicos_kinds(agents: &Agents, edit: impl Fn(String) -> String) {
@@ -41,7 +43,7 @@ fn a_kind_that_is_defined_late_is_followed_within_seconds() {
         std::thread::sleep(AGE);
         define_calicos_kinds(agents, |text| text);
         agents.write(&[deny_all("projectcalico.org/v3")]).unwrap();
-        wait_until("the policy holds", SOON, || !answers(&netns(agents, "client"), web));
+        wait_until("the policy is enforced", SOON, || !answers(&netns(agents, "client"), web));
         assert!(run(&mut agents.control().kubectl(&["get", "gnp"])).unwrap().contains("deny"));
     });
 }
@@ -63,7 +65,7 @@ fn agents_start_and_enforce_stored_policies_while_calicos_api_server_is_down() {
         let service = object("apiregistration.k8s.io/v1", "APIService", "v3.projectcalico.org", service);
         agents.write(&[deny_all(stored), object(stored, "BGPPeer", "tor", peer), service]).unwrap();
         let lab = Lab::borrowed(&agents.name().to_string());
-        wait_until("the APIService is named", CATCH_UP, || has(&lab, "CalicoApiUnavailable"));
+        wait_until("status reports the unavailable APIService", CATCH_UP, || has(&lab, "CalicoApiUnavailable"));
 
         agents.restart_as_in_pod(&"n1".parse().unwrap()).unwrap();
         agents.wait().unwrap();
@@ -155,7 +157,7 @@ fn no_address_comes_from_a_block_that_calico_has_given_to_a_node() {
     });
 }
 
-/// The lab has no kube-proxy, so the test writes the rule by which kube-proxy masquerades clients outside its range.
+/// The lab has no kube-proxy, so the test itself adds kube-proxy's rule that masquerades clients outside its `clusterCIDR`.
 #[test]
 fn explain_denies_a_service_if_kube_proxy_hides_the_allowed_client() {
     on_newest("masqueraded", &RANGES, &[], |agents| {

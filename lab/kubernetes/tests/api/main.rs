@@ -1,10 +1,11 @@
-//! Agents on API servers of several versions, whose answers a proxy changes. Kubelets are not needed for that.
+//! Tests of agents against real API servers of several versions, behind a proxy that injects faults. These tests need no
+//! kubelets.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 mod addresses;

@@ -1,4 +1,4 @@
-//! Pods that are not simply running: terminating ones, those in the host's network, and those that the API does not report.
+//! Tests of special pods: terminating pods, host-network pods, and pods that the API does not report.
 
 use std::path::Path;
 
@@ -22,18 +22,18 @@ fn policies_hold_for_terminating_pods_and_take_those_of_the_host_for_their_node(
         let verdicts = || clients.each_ref().map(|client| answers(client, web));
         assert_eq!(verdicts(), [true; 3]);
         agents.write(&[only_from("friend")]).unwrap();
-        wait_until("the policy holds", CATCH_UP, || verdicts() == [true, false, false]);
+        wait_until("the policy is enforced", CATCH_UP, || verdicts() == [true, false, false]);
 
         add_friend_in_hosts_network(agents);
-        // Without a kubelet they stay in `Terminating`.
+        // There is no kubelet, so the deleted pods stay in `Terminating`.
         let kubectl = |words: &[&str]| run(&mut agents.control().kubectl(words)).unwrap();
         kubectl(&["delete", "pod", "web", "friend", "--wait=false"]);
         let deleted = kubectl(&["get", "pods", "--output=jsonpath={.items[*].metadata.deletionTimestamp}"]);
         assert_eq!(deleted.split_whitespace().count(), 2, "{deleted}");
-        // An agent that knows later pods has taken in all of this, and has published what follows from it.
+        // Synchronize: once the agents know these later pods, they have also processed and published the changes above.
         agents.add_pod("n1", "later", &[]).unwrap();
         agents.add_pod("n2", "last", &[("app", "friend")]).unwrap();
-        wait_until("the last pod is let in", CATCH_UP, || answers(&netns(agents, "last"), web));
+        wait_until("the last pod is allowed", CATCH_UP, || answers(&netns(agents, "last"), web));
         assert_eq!(verdicts(), [true, false, false]);
         let lab = agents.name().to_string();
         let words = ["--lab", &lab, "--node", "n2", "explain", "default/of-host", "default/web:80"];
@@ -47,8 +47,8 @@ fn policies_hold_for_terminating_pods_and_take_those_of_the_host_for_their_node(
     });
 }
 
-/// Writes a pod of `n2` with `hostNetwork`, and its status. Its address is the one that the node calls pods from, so the node
-/// would be let in if the pod counted.
+/// Creates a `hostNetwork` pod on `n2` with the label `app: friend`, and sets its status. The pod's address is the source
+/// address that the node uses to reach pods, so if policies matched this pod they would wrongly allow the node.
 fn add_friend_in_hosts_network(agents: &Agents) {
     let pod = json!({
         "apiVersion": "v1",

@@ -1,4 +1,4 @@
-//! Policies of Calico, Kubernetes and Istio in the API, whose definitions come later than the agents.
+//! Tests of Calico, Kubernetes and Istio policies whose CRDs are installed after the agents start.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -12,12 +12,13 @@ use tartan_scenarios::{holds_within, inside, run as run_program, wait_until};
 use crate::stage::{CATCH_UP, RANGES, answers, netns, on_1_20, on_newest, wait_until_full};
 
 const DEFINITIONS: &str = include_str!("../../../../deploy/calico-crds.yaml");
-/// The group under which Calico keeps its objects where they are served by an API server of its own.
+/// The API group in which Calico stores its objects when its own API server serves them.
 const KEPT: &str = "crd.projectcalico.org";
-/// Kinds that are not there are asked for after ever longer pauses.
+/// Maximum time until agents notice a new kind. It is long because agents poll for missing kinds with exponential backoff.
 const LATE: Duration = Duration::from_secs(150);
 
-/// The definitions that `tartan manifest --calico-crds` prints, and Calico's NetworkPolicy in its other group.
+/// Returns the CRDs that `tartan manifest --calico-crds` prints, plus a CRD for Calico's NetworkPolicy in
+/// `crd.projectcalico.org`.
 fn definitions() -> Vec<Value> {
     let mut definitions: Vec<Value> = serde_saphyr::from_multiple(DEFINITIONS).unwrap();
     let is_it = |definition: &&Value| definition["metadata"]["name"] == "networkpolicies.projectcalico.org";
@@ -29,7 +30,7 @@ fn definitions() -> Vec<Value> {
     definitions
 }
 
-/// A policy by which pods `web` receive from pods of an app only.
+/// Returns a Calico NetworkPolicy that allows ingress to the `web` pods only from pods whose `app` label has the given value.
 fn only_from(app: &str, version: &str, name: &str) -> Value {
     let rule = json!({"action": "Allow", "source": {"selector": format!("app == '{app}'")}});
     json!({
@@ -40,13 +41,13 @@ fn only_from(app: &str, version: &str, name: &str) -> Value {
     })
 }
 
-/// An object of no namespace.
+/// Returns a cluster-scoped object named `first`.
 fn global(kind: &str, version: &str, spec: &Value) -> Value {
     json!({"apiVersion": version, "kind": kind, "metadata": {"name": "first"}, "spec": spec})
 }
 
 fn judge_by_late_kinds(agents: &Agents) {
-    // Agents look for kinds after ever longer pauses: the sooner they are there, the shorter is the wait.
+    // Install the CRDs first: agents poll for missing kinds with exponential backoff, so any delay makes the wait longer.
     agents.write(&definitions()).unwrap();
     let web = agents.add_pod("n1", "web", &[("app", "web")]).unwrap().addresses[0];
     agents.add_pod("n2", "friend", &[("app", "friend")]).unwrap();
@@ -58,24 +59,24 @@ fn judge_by_late_kinds(agents: &Agents) {
     };
 
     write(&[only_from("friend", &format!("{KEPT}/v1"), "default.to-web")]);
-    wait_until("the policy holds", LATE, || verdicts() == [true, false]);
+    wait_until("the policy is enforced", LATE, || verdicts() == [true, false]);
     write(&[only_from("foe", "projectcalico.org/v3", "to-web")]);
-    wait_until("the same in the newer group takes its place", LATE, || verdicts() == [false, true]);
+    wait_until("the policy of the same name in the newer group replaces it", LATE, || verdicts() == [false, true]);
     let delete = ["delete", "networkpolicies.projectcalico.org", "to-web"];
     run(&mut agents.control().kubectl(&delete)).unwrap();
-    wait_until("the older one holds again", CATCH_UP, || verdicts() == [true, false]);
+    wait_until("the policy in the older group is enforced again", CATCH_UP, || verdicts() == [true, false]);
 
     let foe = json!({"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": "foe"}}});
     let accept = json!({"action": "Accept", "from": [{"pods": foe}]});
     let subject = json!({"namespaces": {}});
     let spec = json!({"tier": "Admin", "priority": 1, "subject": subject, "ingress": [accept]});
     write(&[global("ClusterNetworkPolicy", "policy.networking.k8s.io/v1alpha2", &spec)]);
-    wait_until("the policy of the cluster lets in the foe, too", LATE, || verdicts() == [true, true]);
+    wait_until("the ClusterNetworkPolicy also allows the foe", LATE, || verdicts() == [true, true]);
 
     let closed = json!({"tier": "first", "selector": "app == 'web'", "ingress": [{"action": "Deny"}]});
     let calico = "projectcalico.org/v3";
     write(&[global("Tier", calico, &json!({"order": 1})), global("GlobalNetworkPolicy", calico, &closed)]);
-    wait_until("the first tier lets in nobody", LATE, || verdicts() == [false, false]);
+    wait_until("the first tier denies both pods", LATE, || verdicts() == [false, false]);
 }
 
 #[test]
@@ -89,7 +90,7 @@ fn policies_of_late_kinds_hold_on_kubernetes_1_20() {
     on_1_20("policies", &RANGES, judge_by_late_kinds);
 }
 
-/// Returns a minimal definition of another project's kind of policy.
+/// Returns a minimal CRD for another project's policy kind.
 fn foreign_definition(api_version: &str, kind: &str, scope: &str) -> Value {
     let (group, version) = api_version.split_once('/').unwrap();
     let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
@@ -142,7 +143,7 @@ fn admin_policies_select_pods_and_nodes() {
     });
 }
 
-/// Whether a pod gets a connection to port 80 of another.
+/// Returns true if the pod can open a TCP connection to port 80 of `to`.
 fn connects(agents: &Agents, pod: &str, to: IpAddr) -> bool {
     let server = SocketAddr::new(to, 80);
     inside(&netns(agents, pod), || TcpStream::connect_timeout(&server, Duration::from_millis(200)).is_ok())
@@ -170,14 +171,15 @@ fn policies_of_istio_hold_in_a_network_with_a_mesh() {
         });
         wait_until("the kind is served", CATCH_UP, || agents.write(std::slice::from_ref(&policy)).is_ok());
         let verdicts = || ["friend", "foe"].map(|pod| connects(agents, pod, web));
-        wait_until("the policy holds", LATE, || verdicts() == [true, false]);
-        assert!(answers(&netns(agents, "foe"), web), "Istio judges TCP");
+        wait_until("the policy is enforced", LATE, || verdicts() == [true, false]);
+        assert!(answers(&netns(agents, "foe"), web), "Istio policies apply only to TCP");
         run(&mut agents.control().kubectl(&["delete", "authorizationpolicies", "to-web"])).unwrap();
-        wait_until("all are let in again", CATCH_UP, || verdicts() == [true; 2]);
+        wait_until("both pods are allowed again", CATCH_UP, || verdicts() == [true; 2]);
     });
 }
 
-/// The example whose verdicts are those of all other stores, too (`lab/scenarios/tests/policy/tiers.rs`).
+/// The example in `docs/examples/tiers` must give the same verdicts as with the other stores (see
+/// `lab/scenarios/tests/policy/tiers.rs`).
 #[test]
 fn an_example_of_tiers_has_the_verdicts_of_every_store() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/examples/tiers");
@@ -192,7 +194,7 @@ fn an_example_of_tiers_has_the_verdicts_of_every_store() {
         let metadata = json!({"name": "default", "namespace": namespace["metadata"]["name"]});
         json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": metadata})
     };
-    // No pod can be made without one.
+    // The API server rejects pods in a namespace that has no default service account.
     let accounts: Vec<Value> = namespaces.map(account).collect();
     others.extend(accounts);
     on_newest("tiers", &RANGES, &[], |agents| {
@@ -205,12 +207,12 @@ fn an_example_of_tiers_has_the_verdicts_of_every_store() {
             let labels: Vec<(&str, &str)> =
                 labels.map(|(key, value)| (key.as_str(), value.as_str().unwrap())).collect();
             let pod = agents.add_pod(node, &format!("{namespace}/{name}"), &labels).unwrap();
-            // The only one that a Service of the example leads to.
+            // `orders` is the only pod in the example that is the backend of a Service.
             if name == "orders" {
                 write_endpoint(agents, pod.addresses[0]);
             }
         }
-        // Agents that start ask at once for kinds that were missing before.
+        // Restart the agents, so that they immediately look for the kinds that were missing before.
         let lab = agents.name().to_string();
         let fault = |words: &[&str]| {
             run_program("tartan", [&["lab", "--name", &lab, "fault"][..], words].concat()).ok();
@@ -225,7 +227,8 @@ fn an_example_of_tiers_has_the_verdicts_of_every_store() {
     });
 }
 
-/// Writes what controllers write of the Service `data/orders`. Version 1.20 has no EndpointSlices of this API.
+/// Writes the EndpointSlice of the Service `data/orders`, as the controller would. Falls back to an Endpoints object, because
+/// Kubernetes 1.20 does not serve `discovery.k8s.io/v1`.
 fn write_endpoint(agents: &Agents, address: IpAddr) {
     let labels = json!({"kubernetes.io/service-name": "orders"});
     let slice = json!({

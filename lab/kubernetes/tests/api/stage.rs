@@ -1,4 +1,4 @@
-//! Bringing up agents for a test, and asking pods.
+//! Test helpers that start agents and check connectivity between pods.
 
 use std::net::{IpAddr, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -8,12 +8,12 @@ use tartan_kubernetes::{Agents, Cache, Release, Setup};
 use tartan_netlab::matrix::{self, Protocol, Question};
 use tartan_scenarios::{inside, lock, wait_until};
 
-/// How long the answer to one datagram is waited for, and how many are sent: on a busy machine one may be late.
+/// Timeout for the reply to one datagram, and (below) the number of attempts. On a busy machine a single reply may be late.
 const ANSWER: Duration = Duration::from_millis(50);
 const QUESTIONS: usize = 5;
-/// How long agents may take until they have what was written, beside the clusters of other tests.
+/// Maximum time for agents to apply a change in the API, while the clusters of other tests run in parallel.
 pub(crate) const CATCH_UP: Duration = Duration::from_secs(20);
-/// Ranges that a cluster gives two nodes for their pods.
+/// The pod CIDRs of two nodes.
 pub(crate) const RANGES: [&[&str]; 2] = [&["10.244.1.0/24"], &["10.244.2.0/24"]];
 
 /// Runs a test on the current API server.
@@ -34,12 +34,12 @@ pub(crate) fn run(name: &str, setup: Setup<'_>, test: impl Fn(&Agents)) {
         return;
     }
     let _lock = lock();
-    // `cargo xtask test` finds it by our number if we are killed.
+    // The name includes the process ID, so that `cargo xtask test` can clean up the lab if this process is killed.
     let lab = format!("{name}-{}", std::process::id()).parse().unwrap();
     test(&Agents::up(&lab, &cache, setup).unwrap_or_else(|error| panic!("{error:#}")));
 }
 
-/// Waits until every pod reaches every one.
+/// Waits until every pod can reach every other pod.
 #[track_caller]
 pub(crate) fn wait_until_full(agents: &Agents) {
     let question = Question { protocol: Protocol::Tcp, port: 80, family: None, network: None };
@@ -48,20 +48,20 @@ pub(crate) fn wait_until_full(agents: &Agents) {
     });
 }
 
-/// The network namespace of a pod of the namespace `default`, as a file.
+/// Returns the path of the network namespace of a pod in the Kubernetes namespace `default`.
 pub(crate) fn netns(agents: &Agents, pod: &str) -> PathBuf {
     let pod = format!("default/{pod}").parse().unwrap();
     Path::new(tartan_kernel::netns::DIRECTORY).join(agents.name().pod_netns(&pod))
 }
 
-/// Whether a pod answers another, or a node, within a moment.
+/// Returns true if `to` promptly answers a UDP datagram sent to port 80 from the network namespace `from`.
 pub(crate) fn answers(from: &Path, to: IpAddr) -> bool {
     inside(from, || {
         let any: IpAddr = if to.is_ipv4() { [0u8; 4].into() } else { [0u8; 16].into() };
         let socket = UdpSocket::bind((any, 0)).unwrap();
         socket.set_read_timeout(Some(ANSWER)).unwrap();
         socket.connect((to, 80)).unwrap();
-        // A route may be missing yet.
+        // Sending can fail because the route may not exist yet.
         let is_answered = |_| socket.send(b"?").is_ok() && socket.recv(&mut [0; 512]).is_ok();
         (0..QUESTIONS).any(is_answered)
     })

@@ -1,4 +1,5 @@
-//! What speaks with the API, on real servers instead of one made of data: the client, and agents whose kernels are made of data.
+//! Runs the tests of the Kubernetes client, and of agents with a simulated kernel, against real API servers instead of the fake
+//! one.
 
 use std::fs;
 use std::path::PathBuf;
@@ -8,19 +9,19 @@ use tartan_kubernetes::{Agents, programs, run};
 
 use crate::stage::{on_1_20, on_newest};
 
-/// The test programs with such tests, what they are made from, and the modules of those that also run on real servers.
+/// The test binaries to run: name, main source file, and the modules whose tests can also run against a real API server.
 const PROGRAMS: [(&str, &str, &[&str]); 2] = [
     ("kube", "io/store-kube/tests/kube/main.rs", &["changes::", "writes::"]),
     ("tartand_integration", "apps/tartand/tests/integration/main.rs", &["kube::anywhere::"]),
 ];
-/// Names the kubeconfig of a cluster on which these tests may make what they like.
+/// The environment variable with the kubeconfig path of a cluster in which the tests may create any object.
 const CLUSTER: &str = "TARTAN_TEST_KUBECONFIG";
 
-/// A test program, as cargo built it last.
+/// Returns the path of the most recently built test binary with this name and source file.
 fn program(name: &str, source: &str) -> PathBuf {
     let begin = format!("{name}-");
     let files = fs::read_dir(programs().unwrap().join("deps")).unwrap();
-    // Beside each program is a list of what it was made from.
+    // Cargo writes a `.d` file next to each binary, which lists the binary's source files.
     let is_it = |path: &PathBuf| {
         let name = path.file_name().unwrap().to_string_lossy();
         let is_list = name.starts_with(&begin) && name.ends_with(".d");
@@ -32,7 +33,7 @@ fn program(name: &str, source: &str) -> PathBuf {
     newest.expect("build it first: cargo test --no-run --workspace")
 }
 
-/// Runs the tests of both.
+/// Runs the tests of each binary in `PROGRAMS` against the lab's API server.
 fn pass_on(agents: &Agents) {
     let config = agents.control().folder().join("admin.conf");
     for (name, source, modules) in PROGRAMS {

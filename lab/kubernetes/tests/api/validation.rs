@@ -1,4 +1,4 @@
-//! The API server refuses the networks that `tartan apply` refuses, and takes the others.
+//! Tests that the API server accepts and rejects the same ClusterNetworks as `tartan apply`.
 
 use serde_json::{Value, json};
 use tartan_kubernetes::{Agents, Release, Setup, feed};
@@ -6,13 +6,14 @@ use tartan_objects::object::{Object, parse};
 
 use crate::stage::run;
 
-/// The `spec` of networks in YAML, valid or not.
+/// Valid and invalid ClusterNetwork specs, one line of YAML each.
 const SPECS: &str = include_str!("validation.txt");
 
 fn is_valid(network: &Value) -> bool {
     let objects = parse("network", &network.to_string()).unwrap_or_default();
     let Some(Object::ClusterNetwork(network)) = objects.first() else { return false };
-    // A segment with direct routes is refused as a conflict, which needs a node.
+    // The API server must also reject a segment with direct routes. `resolve` accepts it, because Tartan reports it as a
+    // conflict, and that check needs a node.
     let is_served = |network: tartan_objects::network::Network| {
         !network.is_segment() || !network.paths.contains(&tartan_model::Path::Direct)
     };
@@ -39,7 +40,7 @@ fn the_first_api_server_with_rules_agrees_with_apply() {
 fn compare_on(version: Release) {
     run("validation", Setup { version, ranges: &[], settings: &[] }, |agents| {
         let mut specs: Vec<Value> = SPECS.lines().map(|line| serde_saphyr::from_str(line).unwrap()).collect();
-        // The rules must stay within the server's budget with the most pools.
+        // The validation rules must stay within the API server's cost budget even with the maximum number of pools.
         for pool in [|number| format!("10.{number}.0.0/16"), |number| format!("fd00:1:{number}a::/48")] {
             specs.push(
                 json!({"pools": (0..64_u8).map(|number| json!({"cidr": pool(number)})).collect::<Vec<_>>()}),

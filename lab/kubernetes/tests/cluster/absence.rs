@@ -1,4 +1,4 @@
-//! An upgrade to an image that does not exist leaves a node without its agent.
+//! Tests an upgrade to a nonexistent image, which leaves a node without its agent.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,8 @@ use tartan_scenarios::{Probe, holds_within};
 
 use crate::common::{Restore, Shared};
 
-/// How long the agent stays away, in seconds, if not 60. Kubernetes evicts pods after 300.
+/// The environment variable that sets how long the agent stays down, in seconds (default 60). Kubernetes evicts pods after 300
+/// s.
 const TERM: &str = "TARTAN_ABSENCE";
 
 #[test]
@@ -22,7 +23,7 @@ fn a_node_without_its_agent_keeps_its_pods_and_is_listed() {
         .iter()
         .map(|address| Probe::start(&one.netns, *address, Duration::from_millis(10)))
         .collect();
-    // With this strategy the test chooses the node.
+    // Use the `OnDelete` strategy, so that the test chooses which node's agent is replaced.
     let agents = |words: &[&str]| cluster.ok(&[&["--namespace", NAMESPACE], words].concat());
     let set_strategy = |kind: &str| {
         let patch = json!({"spec": {"updateStrategy": {"type": kind}}}).to_string();

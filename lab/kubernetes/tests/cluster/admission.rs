@@ -1,4 +1,4 @@
-//! An agent's token can change only what belongs to its node.
+//! Tests that an agent's token can change only the objects of its own node.
 
 use serde_json::{Value, json};
 use tartan_kubernetes::NAMESPACE;
@@ -8,7 +8,7 @@ use crate::common::{PATIENCE, Restore, Shared};
 
 const AGENTS: &str = "system:serviceaccount:tartan-system:tartan";
 
-/// Sends dry runs with the token of the agent on `n1`.
+/// A client that sends dry-run requests with the token of the agent on `n1`.
 struct Agent<'a> {
     cluster: &'a Shared,
     token: String,
@@ -50,7 +50,8 @@ impl Agent<'_> {
         self.try_request(&[&["patch"], words.as_slice(), &["--patch", &patch.to_string()]].concat())
     }
 
-    /// Writes to a subresource `status`. `kubectl patch` would read it first, which agents may not.
+    /// Writes the `status` subresource with server-side apply. `kubectl patch` would read it first, which agents are not
+    /// allowed to do.
     fn apply_status(&self, kind: &str, name: &str, patch: &Value) -> Result<(), String> {
         let mut object = patch.clone();
         object["apiVersion"] = json!(if kind == "Node" { "v1" } else { "tartan.dev/v1alpha1" });

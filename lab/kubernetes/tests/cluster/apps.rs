@@ -1,4 +1,4 @@
-//! What applications do on the shared cluster.
+//! Runs typical application workloads on the shared cluster.
 
 use serde_json::json;
 use tartan_kubernetes::PODS;
@@ -6,7 +6,7 @@ use tartan_kubernetes::PODS;
 use crate::common::Shared;
 use crate::common::apps::run_applications;
 
-/// How many pods the Deployment has, if not 6. `cargo xtask soak` has more start at once.
+/// The environment variable that sets the Deployment's number of replicas (default 6). `cargo xtask soak` sets a higher number.
 const REPLICAS: &str = "TARTAN_REPLICAS";
 
 #[test]

@@ -1,4 +1,4 @@
-//! The guide to default deny, with a NodePort and the cluster's DNS server.
+//! Tests the steps of the default-deny guide, with a NodePort and the cluster's DNS server.
 
 use std::net::IpAddr;
 
@@ -61,7 +61,7 @@ fn promoted_suggestions_keep_a_node_port_and_dns_working() {
     assert_eq!(cluster.json(&["get", STAGED, "--all-namespaces"])["items"], json!([]));
 
     wait_until("the quiet pod is isolated", PATIENCE, || ask(&pods[2].netns, service[0], 80).is_none());
-    // Only the first of these ways was observed.
+    // Traffic was observed only on the first of these paths, but the suggested policies must allow all three.
     for (from, through) in [(&n2, first), (&n1, second), (&n2, second)] {
         works(&from.netns(), through, NODE_PORT);
     }

@@ -1,4 +1,5 @@
-//! A node that stops answering degrades the others, without a change to the objects that all agents watch.
+//! Tests that other nodes become degraded when one node stops answering probes, without changing the NodeState objects that all
+//! agents watch.
 
 use tartan_kubernetes::{NAMESPACE, run};
 use tartan_scenarios::holds_within;

@@ -1,4 +1,4 @@
-//! Envoy as a second container of a pod: it asks the node's agent about requests, by a policy that comes with kubectl.
+//! Tests Envoy as a sidecar: it asks the node's agent to authorize each request, according to a policy applied with kubectl.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -13,11 +13,11 @@ use crate::common::{PATIENCE, Shared};
 
 const DEFINITIONS: &str = include_str!("../../../../deploy/calico-crds.yaml");
 const POLICIES: &str = "networkpolicies.projectcalico.org";
-/// Where Envoy listens in the documentation's example.
+/// The port on which Envoy listens in the documentation's example.
 const PORT: u16 = 8443;
-/// Where the pod has its certificates and the configuration of Envoy, and where its node has them.
+/// The directory with the certificates and Envoy's configuration: its path in the pod, and its path on the node.
 const FOLDER: (&str, &str) = ("/mesh", "/run/node/mesh");
-/// The image has no libraries, so that Envoy takes those of the machine.
+/// Library directories that are mounted from the host for Envoy, because the container image has no libraries.
 const LIBRARIES: [&str; 3] = ["/lib", "/lib64", "/usr/lib"];
 
 const POLICY: &str = "
@@ -32,7 +32,7 @@ spec:
     http: {methods: [GET], paths: [{exact: /projects/calico}, {prefix: /users}]}
 ";
 
-/// The cluster with a service mesh and Calico's NetworkPolicies. Afterwards it is as it was.
+/// A guard that enables the service mesh and installs Calico's NetworkPolicy CRD. Dropping it undoes both.
 struct Mesh<'a>(&'a Shared);
 
 impl Mesh<'_> {
@@ -59,7 +59,7 @@ impl Drop for Mesh<'_> {
     }
 }
 
-/// The pod `web` with Envoy, whose readiness the kubelet asks for through it.
+/// Returns the pod `web` with an Envoy sidecar. The kubelet's readiness probe goes through Envoy.
 fn server(envoy: &Path) -> Value {
     let program = envoy.parent().unwrap().to_str().unwrap();
     let libraries = LIBRARIES.into_iter().filter(|folder| Path::new(folder).exists());
@@ -111,7 +111,7 @@ fn a_proxy_in_a_pod_asks_the_agent_of_its_node() {
         pki.issue(file, "mesh", "default");
     }
     let mut config = config::sidecar(Path::new(FOLDER.0), "web");
-    // The kubelet has no certificate of the mesh.
+    // The kubelet's probe has no client certificate from the mesh.
     config::set(&mut config, "require_client_certificate", &json!(false));
     fs::write(folder.join("envoy.json"), config.to_string()).unwrap();
     cluster.apply(POLICY).unwrap();
@@ -124,18 +124,18 @@ fn a_proxy_in_a_pod_asks_the_agent_of_its_node() {
         let mut caller = Caller::connect(&client.netns, server, Some((&pki, "client"))).ok()?;
         caller.request(method, path, &[]).ok()
     };
-    wait_until("the policy holds", PATIENCE, || ask(&friend, "GET", "/") == Some(403));
+    wait_until("the policy is enforced", PATIENCE, || ask(&friend, "GET", "/") == Some(403));
     let requests =
         [("GET", "/projects/calico"), ("GET", "/users/1"), ("POST", "/users/1"), ("GET", "/users-of-others")];
     let statuses = requests.map(|(method, path)| ask(&friend, method, path));
     assert_eq!(statuses, [200, 200, 403, 403].map(Some));
-    assert_eq!(ask(&foe, "GET", "/users/1"), None, "the kernel lets nobody else in");
+    assert_eq!(ask(&foe, "GET", "/users/1"), None, "the kernel blocks other clients");
     wait_until("the kubelet's requests pass whatever the policy says", PATIENCE, || {
         let log = pods.ok(&["logs", "web", "--container=envoy"]);
         log.rsplit_once(" 403 ").is_some_and(|(_, later)| later.contains("GET /healthz 200 "))
     });
     drop(mesh);
-    wait_until("the policy has gone with its kind", PATIENCE, || {
+    wait_until("the policy is removed with its CRD", PATIENCE, || {
         cluster.kubectl(&["tartan", "status"]).is_ok_and(|status| !status.contains("networkpolic"))
     });
 }

@@ -1,10 +1,11 @@
-//! Tartan on a cluster with real kubelets, as people run it. The tests share the cluster and leave it healthy, with the same preset.
+//! Tests of Tartan on a cluster with real kubelets, installed as users install it. The tests share one cluster, and each must
+//! leave it healthy and with the same preset.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 mod absence;

@@ -1,4 +1,4 @@
-//! Runs the commands of the guides to Kubernetes, and checks that the pages show their real output.
+//! Runs the commands in the Kubernetes guides, and checks that the guides show their real output.
 
 use crate::common::Shared;
 

@@ -1,10 +1,10 @@
-//! Metrics at the nodes' addresses, which a container without rights on its node passes on.
+//! Tests the metrics endpoint on the nodes' addresses, which an unprivileged container serves as a proxy.
 
 use crate::common::Shared;
 
-/// Where the node `n1` serves them. Its certificate is of no authority.
+/// kubectl flags for reaching the metrics endpoint of `n1`. Its certificate is not signed by a CA.
 const SERVER: [&str; 2] = ["--server=https://172.30.0.2:8476", "--insecure-skip-tls-verify"];
-/// Allows one of two accounts to read them.
+/// Creates the service account `reader` and allows it to read the metrics. The account `default` gets no access.
 const ACCOUNTS: &str = "
 apiVersion: v1
 kind: ServiceAccount
@@ -35,7 +35,7 @@ fn metrics_are_served_to_those_whom_the_api_allows() {
     cluster.apply(ACCOUNTS).unwrap();
     let read = |account: &str| {
         let token = format!("--token={}", accounts.ok(&["create", "token", account]).trim());
-        // Without the administrator's certificate.
+        // Use an empty kubeconfig, so that kubectl does not send the administrator's certificate.
         let token = [token.as_str(), "--kubeconfig=/dev/null"];
         cluster.kubectl(&[&SERVER[..], &token, &["get", "--raw", "/metrics"]].concat())
     };

@@ -1,4 +1,4 @@
-//! Rules by DNS name beside kube-proxy.
+//! Tests policy rules that match DNS names, in a cluster that runs kube-proxy.
 
 use crate::common::Shared;
 use crate::common::names::check_rules_by_name;

@@ -1,4 +1,5 @@
-//! An API server that is away, slow or refuses: the agents' work goes on, and soon afterwards they have what was written meanwhile.
+//! Tests that agents keep working while the API server is down, slow or failing, and apply the missed changes soon after it
+//! recovers.
 
 use std::time::{Duration, Instant};
 
@@ -9,9 +10,9 @@ use tartan_scenarios::{Probe, wait_until};
 
 use crate::common::{Namespace, PATIENCE, Shared, ask};
 
-/// How long each fault stands at least, in seconds. `cargo xtask soak` has them stand longer.
+/// The environment variable that sets the minimum duration of each fault, in seconds. `cargo xtask soak` sets a longer one.
 const TERM: &str = "TARTAN_OUTAGE";
-/// How soon afterwards a node has all that was written.
+/// Maximum time after a fault ends until a node has applied all changes.
 const CATCH_UP: Duration = Duration::from_secs(5);
 
 #[test]
@@ -36,7 +37,7 @@ fn pods_come_and_go_while_agents_cannot_ask_the_api() {
         let (what, begin) = (format!("{fault:?}"), Instant::now());
         let probe = Probe::start(&friend.netns, other.addresses[0], Duration::from_millis(1));
         proxy.set(fault).unwrap();
-        // Kubelets have a way of their own to the API server.
+        // This works during the fault, because kubelets reach the API server directly and not through the fault proxy.
         start_again(&cluster, &pods, "again");
         if number == last {
             pods.ok(&["delete", "pod", "again", "--timeout=60s"]);
@@ -46,7 +47,7 @@ fn pods_come_and_go_while_agents_cannot_ask_the_api() {
         cluster.apply(&policy.replace("{name: to-web}", "{name: to-web, namespace: outage}")).unwrap();
         std::thread::sleep(term.saturating_sub(begin.elapsed()));
         proxy.set(Faults::default()).unwrap();
-        wait_until(&format!("the policy holds after {what}"), CATCH_UP, || {
+        wait_until(&format!("the policy is enforced after {what}"), CATCH_UP, || {
             ask(&friend.netns, web.addresses[0], 80).is_some() == is_allowed
         });
         let outcome = probe.finish();
@@ -54,7 +55,8 @@ fn pods_come_and_go_while_agents_cannot_ask_the_api() {
     }
 }
 
-/// Ends what holds a pod's namespaces: its kubelet makes them again, for which the plugin is asked about a pod that the agent knows.
+/// Kills the sandbox process of a pod. The kubelet then recreates the sandbox, which calls the CNI plugin for a pod that the
+/// agent already knows.
 fn start_again(cluster: &Shared, pods: &Namespace<'_>, name: &str) {
     let before = pods.running(name);
     let [_, node] = cluster.nodes();
@@ -65,7 +67,7 @@ fn start_again(cluster: &Shared, pods: &Namespace<'_>, name: &str) {
     run(&mut node.command(&["sh", "-c", &kill]).unwrap()).unwrap();
     let is_new = |pod: &RunningPod| pod.name == before.name && pod.netns != before.netns;
     wait_until("the pod runs again", PATIENCE, || {
-        // While it ends, the runtime cannot say what it has.
+        // Listing pods can fail while the old sandbox is terminating.
         cluster.running(before.name.namespace.as_str()).is_ok_and(|pods| pods.iter().any(is_new))
     });
 }

@@ -1,4 +1,4 @@
-//! Runtimes and kubelets that are restarted under running pods.
+//! Tests restarting the container runtime and the kubelet while pods are running.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ fn pods_outlive_their_runtime_and_kubelet() {
     give_up_a_pod(&cluster, &node);
     node.restart("containerd").unwrap();
     node.restart("kubelet").unwrap();
-    // Both do their work again, for old pods and for new ones.
+    // The runtime and the kubelet must work again, for both existing and new pods.
     let [three] = <[_; 1]>::try_from(pods.pods(&["three@n1"])).unwrap();
     three.answer().unwrap();
     assert_eq!(pods.running("one"), one);
@@ -31,12 +31,13 @@ fn pods_outlive_their_runtime_and_kubelet() {
     assert!(outcome.lost.is_empty(), "{outcome:?}");
     pods.ok(&["delete", "pod", "one", "--timeout=60s"]);
     let routes = || run(&mut node.command(&["ip", "-4", "route"]).unwrap()).unwrap();
-    wait_until("nothing leads to the deleted pod", PATIENCE, || {
+    wait_until("the route to the deleted pod is removed", PATIENCE, || {
         !routes().contains(&format!("{} ", one.addresses[0]))
     });
 }
 
-/// Has the runtime kill the plugin, whose agent does not answer. A kubelet grants four minutes, so that the test asks in its place.
+/// Pauses the agent so that the runtime times out and kills the CNI plugin, then checks that the pod is cleaned up. The test
+/// calls the runtime directly, because a kubelet would wait four minutes.
 fn give_up_a_pod(cluster: &Shared, node: &Node) {
     let runtime = node.cri().unwrap();
     let pod = NewPod { namespace: "restarted".into(), name: "late".into(), ..NewPod::default() };
@@ -44,7 +45,7 @@ fn give_up_a_pod(cluster: &Shared, node: &Node) {
     let late = runtime.run_within(&pod, Duration::from_secs(3));
     node.signal("tartand", Signal::SIGCONT).unwrap();
     assert!(late.is_err(), "{late:?}");
-    wait_until("nothing is left of the pod that was given up", PATIENCE, || {
+    wait_until("the timed-out pod is cleaned up", PATIENCE, || {
         let endpoints = cluster.kubectl(&["tartan", "endpoints", "--node", node.name()]);
         endpoints.is_ok_and(|rows| rows.contains("restarted/one") && !rows.contains("restarted/late"))
             && runtime.list().unwrap().iter().all(|pod| pod.name != "late" || !pod.is_ready)

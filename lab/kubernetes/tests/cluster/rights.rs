@@ -1,4 +1,4 @@
-//! What agents may do on their nodes and in the API: no more than they do.
+//! Tests that agents have no more Linux capabilities and API permissions than they use.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,16 +11,17 @@ use crate::common::{PATIENCE, Shared};
 
 /// CAP_NET_BIND_SERVICE, CAP_NET_ADMIN, CAP_NET_RAW and CAP_SYS_ADMIN (capabilities(7)).
 const CAPABILITIES: u64 = 1 << 10 | 1 << 12 | 1 << 13 | 1 << 21;
-/// What this cluster does not take while it is well. `apps/tartand/tests/integration/kube/rights.rs` shows that agents use all rights.
+/// Resources and verbs that agents do not use in this cluster while it is healthy.
+/// `apps/tartand/tests/integration/kube/rights.rs` checks that agents use all their permissions.
 const RARE: [&str; 7] =
     ["addressblocks", "blockaffinities", "delete", "endpoints", "events", "get", "services"];
-/// Policies of tiers, of which only Calico's own API server asks whether they may be read.
+/// The prefix of the pseudo-resources for tiered policies. Only Calico's own API server checks permissions on them.
 const OF_TIERS: &str = "tier.";
 
 #[test]
 fn agents_have_four_capabilities() {
     let Some(cluster) = Shared::find() else { return };
-    // Shows the status of each process of this name (proc_pid_status(5)).
+    // Prints the status file of each process named `tartand` (proc_pid_status(5)).
     let script = "for each in /proc/[0-9]*; do
         [ \"$(cat $each/comm 2>/dev/null)\" != tartand ] || cat $each/status; done";
     for node in cluster.nodes() {
@@ -39,7 +40,8 @@ fn agents_have_four_capabilities() {
 #[test]
 fn usual_rights_in_the_api_are_used() {
     let Some(cluster) = Shared::find() else { return };
-    // What agents ask for at their start is written down already. Then comes what they publish of a pod, and who lives.
+    // The audit log already has the agents' startup requests. Trigger the remaining ones: publishing a pod, and checking which
+    // nodes are alive.
     let pods = cluster.namespace("rights");
     pods.pods(&["one@n1"]);
     cluster.ok(&["tartan", "nodes"]);
@@ -62,7 +64,7 @@ fn usual_rights_in_the_api_are_used() {
     assert!(unused.is_empty(), "granted, and never used: {unused:#?}");
 }
 
-/// A verb on a resource, which may be in one of several groups.
+/// A permission: a verb on a resource, which may be in any of several API groups.
 #[derive(Debug)]
 struct Right {
     groups: Vec<String>,
@@ -94,9 +96,10 @@ impl Right {
             self.groups.iter().any(|group| used.contains(&right(group)))
         };
         let also = match self.verb.as_str() {
-            // An apply that creates an object takes both rights, and the log calls it a patch.
+            // A server-side apply that creates an object needs both `create` and `patch`, but the audit log records only
+            // `patch`.
             "create" => "patch",
-            // Newer servers list within the watch, and what nobody has defined is asked for by a watch alone.
+            // Newer servers stream the initial list within the watch, and agents probe for undefined kinds with only a watch.
             "list" => "watch",
             _ => return is_used(&self.verb),
         };
@@ -104,7 +107,7 @@ impl Right {
     }
 }
 
-/// The group, resource and verb of a request (`audit.k8s.io/v1`).
+/// Returns the API group, resource and verb of a request in the audit log (`audit.k8s.io/v1`).
 fn asked(request: &Value) -> [String; 3] {
     let text = |path: &str| request.pointer(path).and_then(Value::as_str).unwrap_or_default().to_owned();
     let resource = match text("/objectRef/subresource") {

@@ -1,4 +1,4 @@
-//! The CNI directories of a node: other networks' files, missing plugins, and chained plugins.
+//! Tests of a node's CNI directories with other networks' files, missing plugins, and chained plugins.
 
 use std::fs;
 

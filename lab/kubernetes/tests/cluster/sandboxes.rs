@@ -1,4 +1,4 @@
-//! Sandboxes that get an ADD and never a DEL, because another plugin fails.
+//! Tests of sandboxes that get a CNI ADD but never a DEL, because another plugin fails.
 
 use tartan_kubernetes::PLAIN;
 use tartan_scenarios::wait_until;
@@ -20,7 +20,7 @@ fn addresses_of_abandoned_sandboxes_are_released() {
         if reboots {
             cluster.reboot(&node).unwrap();
         } else {
-            // The namespaces go while the agent runs, and the plugin is still missing.
+            // Delete the network namespaces while the agent is running and the loopback plugin is still missing.
             node.shell("ip -all netns delete").unwrap();
             wait_until("the address is released", PATIENCE, || !has_address());
             cluster.replace_agent("n2");

@@ -1,4 +1,5 @@
-//! Static pods, which a kubelet takes from a file. The API has mirrors of them, with other UIDs than the runtime knows.
+//! Tests of static pods, which the kubelet reads from a file. The API has mirror pods for them, whose UIDs differ from those in
+//! the runtime.
 
 use std::fs;
 
@@ -8,7 +9,7 @@ use tartan_scenarios::wait_until;
 
 use crate::common::{PATIENCE, Shared, ask};
 
-/// Kubelets look for such files.
+/// The manifest of the static pod, in the directory that the kubelet watches.
 const FILE: &str = "/etc/kubernetes/manifests/web.yaml";
 
 #[test]
@@ -26,16 +27,16 @@ fn static_pods_are_judged_by_their_labels() {
     let file = node.file(FILE).unwrap();
     fs::write(&file, pod).unwrap();
     let [friend, foe] = <[_; 2]>::try_from(pods.pods(&["friend@n2", "foe@n2"])).unwrap();
-    // The kubelet adds the name of its node.
+    // The kubelet appends the node's name to the name of a static pod.
     let is_it = |pod: &RunningPod| pod.name.name.as_str() == "web-n1";
-    // While a pod ends, the runtime cannot say what it has.
+    // Listing pods can fail while a pod is terminating.
     let runs = || cluster.running("fixed").ok().map(|pods| pods.iter().any(is_it));
     wait_until("the static pod runs", PATIENCE, || runs() == Some(true));
     let web = pods.running("web-n1");
     web.answer().unwrap();
     let verdicts = || [&friend, &foe].map(|pod| ask(&pod.netns, web.addresses[0], 80).is_some());
-    wait_until("the policy holds", PATIENCE, || verdicts() == [true, false]);
-    // Otherwise its namespace could not be deleted.
+    wait_until("the policy is enforced", PATIENCE, || verdicts() == [true, false]);
+    // Remove the static pod first, or its namespace cannot be deleted.
     fs::remove_file(file).unwrap();
     wait_until("the static pod has ended", PATIENCE, || runs() == Some(false));
 }

@@ -1,4 +1,4 @@
-//! A manifest that is applied again with other settings.
+//! Tests reapplying the manifest with different settings.
 
 use std::time::Duration;
 

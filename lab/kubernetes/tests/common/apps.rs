@@ -1,4 +1,4 @@
-//! Checks what applications do: pods reach each other and Services, by address, by name and by ports of nodes.
+//! Checks typical application traffic: pods reach each other and Services by address, DNS name, node port and host port.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -14,7 +14,7 @@ use super::{PATIENCE, Shared, ask};
 const NODE_PORT: u16 = 30_080;
 const HOST_PORT: u16 = 18_080;
 
-/// Runs a Deployment with this many pods, and checks all ways to them in every family of the cluster.
+/// Runs a Deployment with `count` pods, and checks every way to reach them in each IP family of the cluster.
 pub(crate) fn run_applications(cluster: &Shared, count: usize) {
     let apps = cluster.namespace("apps");
     cluster.apply(&objects(count).to_string()).unwrap();
@@ -41,7 +41,7 @@ pub(crate) fn run_applications(cluster: &Shared, count: usize) {
     let [n1, n2] = cluster.nodes();
     let leads_to = |pods: &[RunningPod], from: &std::path::Path, address: IpAddr, port: u16| {
         wait_until(
-            &format!("{address} port {port} leads to a pod from {}", from.display()),
+            &format!("{address} port {port} reaches a pod from {}", from.display()),
             PATIENCE,
             || {
                 ask(from, address, port).is_some_and(|answer| {
@@ -54,7 +54,7 @@ pub(crate) fn run_applications(cluster: &Shared, count: usize) {
     let service: Vec<IpAddr> = serde_json::from_value(service).unwrap();
     assert_eq!(service.len(), families.len());
     for address in &service {
-        // A pod may be led to itself, too.
+        // This includes hairpin traffic: the Service may send a pod to itself.
         for from in web.iter().map(|pod| pod.netns.clone()).chain([n1.netns()]) {
             leads_to(&web, &from, *address, 80);
         }
@@ -81,7 +81,7 @@ pub(crate) fn run_applications(cluster: &Shared, count: usize) {
     assert_flows_are_logged(cluster);
 }
 
-/// The flow logs of all nodes name the Deployment and the Service, and list each connection once.
+/// Asserts that the flow logs of the nodes name the Deployment and the Service, and list each connection only once.
 fn assert_flows_are_logged(cluster: &Shared) {
     let output = cluster.ok(&["tartan", "flows", "-n", "apps", "--port", "80", "-o", "json"]);
     let flows: Vec<Value> = output.lines().map(|line| serde_json::from_str(line).unwrap()).collect();

@@ -13,7 +13,7 @@ const NAMESPACE: &str = "everyday";
 const NODE_PORT: u16 = 30_081;
 const HOST_PORT: u16 = 18_081;
 
-/// The pod `web` on `n2` with its Service, and the pod `client` on `n1`.
+/// The test workload: the pod `web` on `n2` with its Service, and the pod `client` on `n1`.
 pub(crate) struct Everyday<'a> {
     cluster: &'a Shared,
     namespace: Namespace<'a>,
@@ -85,7 +85,7 @@ impl Everyday<'_> {
         assert_eq!(readable.is_empty(), is_encrypted, "on the underlay: {readable:#?}");
     }
 
-    /// Returns the network namespace of a host on the nodes' link that is no node.
+    /// Returns the network namespace of a host that is on the nodes' link but is not in the cluster.
     fn outside(&self) -> PathBuf {
         Path::new(tartan_kernel::netns::DIRECTORY).join(self.cluster.name().netns("wire"))
     }
@@ -120,7 +120,7 @@ fn objects() -> Value {
     ]})
 }
 
-/// Isolates both pods in both directions, except for the ports in use.
+/// Returns a NetworkPolicy that denies all ingress and egress of both pods, except on the ports that the checks use.
 fn policy() -> Value {
     let egress =
         json!([{"port": 80}, {"port": NODE_PORT}, {"port": HOST_PORT}, {"port": 53, "protocol": "UDP"}]);

@@ -1,5 +1,5 @@
-//! The cluster that tests share, and questions to its pods.
-#![allow(dead_code, reason = "no test program needs all of it")]
+//! The cluster that tests share, and helpers that connect to its pods.
+#![allow(dead_code, reason = "each test binary uses only part of this module")]
 
 pub(crate) mod apps;
 pub(crate) mod everyday;
@@ -17,14 +17,15 @@ use tartan_kubernetes::proxy::{Faults, Proxy};
 use tartan_kubernetes::{Cache, Cluster, Families, NAMESPACE, Options, PLAIN, RunningPod};
 use tartan_scenarios::{Lock, holds_within, inside, lock, wait_until};
 
-/// Names the cluster, which `cargo xtask test` brings up and takes down. Without it each test has one of its own.
+/// The environment variable with the name of the shared cluster, which `cargo xtask test` starts and stops. If it is unset,
+/// each test starts its own cluster.
 const SHARED: &str = "TARTAN_KUBERNETES";
-/// How long an answer may take.
+/// Timeout for connecting to a pod, and for reading its reply.
 const ANSWER: Duration = Duration::from_secs(2);
-/// How long pods may take to run on a busy machine.
+/// General timeout for waits, long enough for pods to start on a busy machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
 
-/// A cluster with Tartan on it.
+/// A test's handle to a cluster, which is either shared with other tests or private.
 pub(crate) struct Shared {
     cluster: Cluster,
     is_ours: bool,
@@ -32,20 +33,21 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    /// Returns the cluster with the preset canal and both families, or `None` if clusters cannot run here.
+    /// Returns the shared dual-stack cluster, with Tartan installed with the `canal` preset, or `None` if clusters cannot run
+    /// on this machine.
     pub(crate) fn find() -> Option<Shared> {
         let shared = Shared::start(
             std::env::var(SHARED).ok(),
             Options { family: Families::Dual, ..Options::default() },
         )?;
-        // A test before this one may have uninstalled it.
+        // An earlier test may have uninstalled Tartan.
         if shared.kubectl(&["get", "--namespace", NAMESPACE, "daemonset", "tartan"]).is_err() {
             shared.installed(&["--preset", "canal"]);
         }
         Some(shared)
     }
 
-    /// Returns a cluster without a network that no other test uses.
+    /// Starts a private cluster in which Tartan is not installed. Returns `None` if clusters cannot run on this machine.
     pub(crate) fn bare(options: Options) -> Option<Shared> {
         Shared::start(None, options)
     }
@@ -64,7 +66,7 @@ impl Shared {
         Some(Shared { cluster, is_ours: shared.is_none(), _lock: lock })
     }
 
-    /// Applies the manifest with these flags, and waits for all agents.
+    /// Installs Tartan from the manifest generated with these flags, and waits for all agents. Panics on failure.
     #[track_caller]
     pub(crate) fn installed(&self, flags: &[&str]) {
         self.install(flags).unwrap_or_else(|error| panic!("{error:#}"));
@@ -92,7 +94,8 @@ impl Shared {
         found.unwrap()
     }
 
-    /// Waits until all nodes are healthy and have no warning, except about missing IPsec and keys that a test has omitted.
+    /// Waits until no node reports a condition, except `IpsecUnusable` and `ManifestOmitsSettings`, which are expected in the
+    /// lab.
     #[track_caller]
     pub(crate) fn wait_until_well(&self) {
         let mut status = Value::Null;
@@ -122,7 +125,7 @@ impl Shared {
         ]);
     }
 
-    /// Changes the `spec` of the network, as `kubectl edit` does.
+    /// Merges `spec` into the ClusterNetwork's spec, as a user would with `kubectl edit`.
     #[track_caller]
     pub(crate) fn edit_network(&self, spec: &Value) {
         self.ok(&[
@@ -142,12 +145,12 @@ impl Shared {
         self.ok(&["--namespace=kube-system", "patch", "daemonset", "kube-proxy", "--patch", &patch]);
     }
 
-    /// Returns the `spec` of the network.
+    /// Returns the `spec` of the ClusterNetwork.
     pub(crate) fn network(&self) -> Value {
         self.json(&["get", "clusternetwork", "default"])["spec"].take()
     }
 
-    /// Creates the Secret for encryption with the commands of the guide.
+    /// Creates the Secret with the encryption password, using the commands from the guide.
     pub(crate) fn create_password(&self) {
         let file = self.control().folder().join("password");
         let mut command = std::process::Command::new(tartan_kubernetes::programs().unwrap().join("tartan"));
@@ -166,7 +169,7 @@ impl Shared {
         });
     }
 
-    /// Turns encryption off, and waits until no node uses the sleeve.
+    /// Turns encryption off, and waits until all peers use VXLAN or direct routes instead of the sleeve tunnel.
     #[track_caller]
     pub(crate) fn end_encryption(&self) {
         self.edit_network(&serde_json::json!({"encryption": "off"}));
@@ -177,7 +180,7 @@ impl Shared {
         });
     }
 
-    /// Waits until CoreDNS tells a pod these addresses for the Service `web` of its namespace.
+    /// Waits until the pod resolves the Service `web` in its namespace to these addresses through CoreDNS.
     #[track_caller]
     pub(crate) fn wait_for_name(&self, namespace: &str, pod: &str, addresses: &[IpAddr]) {
         let name = format!("web.{namespace}.svc.cluster.local");
@@ -190,7 +193,7 @@ impl Shared {
         });
     }
 
-    /// `kubectl …`, which must succeed.
+    /// Runs `kubectl` with these arguments and returns its output. Panics on failure.
     #[track_caller]
     pub(crate) fn ok(&self, words: &[&str]) -> String {
         self.kubectl(words).unwrap_or_else(|error| panic!("{error:#}"))
@@ -209,10 +212,10 @@ impl Shared {
         });
     }
 
-    /// Makes a namespace, which is deleted with what this gives.
+    /// Creates a namespace, which is deleted when the returned guard is dropped.
     pub(crate) fn namespace(&self, name: &'static str) -> Namespace<'_> {
         self.ok(&["create", "namespace", name]);
-        // Without it no pod can be created.
+        // Pods cannot be created until the namespace has its default service account.
         wait_until("the namespace has its service account", PATIENCE, || {
             self.kubectl(&["get", "serviceaccount", "default", "--namespace", name]).is_ok()
         });
@@ -235,7 +238,7 @@ impl Drop for Shared {
             let agents = ["--namespace=tartan-system", "--selector=app.kubernetes.io/name=tartan"];
             let log = self.kubectl(&[&["logs", "--tail=20", "--prefix"][..], &agents].concat());
             eprintln!("{}", log.unwrap_or_default());
-            // The next test wants an API server that answers.
+            // Clear any injected faults, because the next test needs a working API server.
             let mended = Proxy::at(&self.control().folder()).set(Faults::default());
             mended.map_or_else(|error| eprintln!("{error:#}"), drop);
         }
@@ -254,20 +257,20 @@ impl<F: FnMut()> Drop for Restore<F> {
     }
 }
 
-/// A namespace of a test.
+/// A Kubernetes namespace that belongs to one test, and is deleted on drop.
 pub(crate) struct Namespace<'a> {
     cluster: &'a Shared,
     name: &'static str,
 }
 
 impl Namespace<'_> {
-    /// `kubectl …` in the namespace, which must succeed.
+    /// Runs `kubectl` in this namespace and returns its output. Panics on failure.
     #[track_caller]
     pub(crate) fn ok(&self, words: &[&str]) -> String {
         self.cluster.ok(&[&["--namespace", self.name], words].concat())
     }
 
-    /// Makes pods, each `name@node` with the label `app` as its name, and waits until they run.
+    /// Creates pods, each given as `name@node`, and waits until they are ready. Each pod's `app` label is its name.
     #[track_caller]
     pub(crate) fn pods(&self, pods: &[&str]) -> Vec<RunningPod> {
         let objects: Vec<String> = pods.iter().map(|pod| self.pod(pod)).collect();
@@ -287,7 +290,7 @@ impl Namespace<'_> {
         )
     }
 
-    /// A pod that runs.
+    /// Returns the running pod with this name. Panics if there is none.
     #[track_caller]
     pub(crate) fn running(&self, name: &str) -> RunningPod {
         let pods = self.all();
@@ -295,7 +298,7 @@ impl Namespace<'_> {
         pod.unwrap_or_else(|| panic!("no {name} in {pods:?}")).clone()
     }
 
-    /// All pods that run.
+    /// Returns all running pods in this namespace.
     #[track_caller]
     pub(crate) fn all(&self) -> Vec<RunningPod> {
         self.cluster.running(self.name).unwrap_or_else(|error| panic!("{error:#}"))
@@ -304,13 +307,14 @@ impl Namespace<'_> {
 
 impl Drop for Namespace<'_> {
     fn drop(&mut self) {
-        // Other tests need not wait for that.
+        // Do not wait for the deletion, which would delay other tests.
         let delete = self.cluster.kubectl(&["delete", "namespace", self.name, "--wait=false"]);
         delete.map_or_else(|error| eprintln!("{error:#}"), drop);
     }
 }
 
-/// What answers at an address, asked from a network namespace: `namespace/name CALLER`; None if nobody does in time.
+/// Connects over TCP from the network namespace `from`, and returns the server's reply: its pod's `namespace/name` and the
+/// client's address. Returns `None` on failure or timeout.
 pub(crate) fn ask(from: &Path, address: IpAddr, port: u16) -> Option<String> {
     inside(from, || {
         let mut stream = TcpStream::connect_timeout(&SocketAddr::new(address, port), ANSWER).ok()?;

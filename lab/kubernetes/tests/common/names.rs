@@ -1,4 +1,4 @@
-//! Rules by DNS name with the cluster's CoreDNS, for clients with glibc and with musl.
+//! Checks policy rules that match DNS names, with the cluster's CoreDNS and with both glibc and musl clients.
 
 use std::process::Command;
 
@@ -13,7 +13,8 @@ const CLIENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/common/connect.
 const KIND: &str = "networkpolicies.projectcalico.org";
 const PORT: u16 = 8099;
 
-/// Gives names to addresses of `n2`, and lets pods of `n1` reach them by one name, which they complete by their search domains.
+/// Gives the addresses of `n2` two DNS names, and checks that pods on `n1` can connect only through the name that their policy
+/// allows. The pods use short names, which their search domains complete.
 pub(crate) fn check_rules_by_name(cluster: &Shared) {
     let definitions: Vec<Value> = serde_saphyr::from_multiple(DEFINITIONS).unwrap();
     let definition = definitions.iter().find(|definition| definition["metadata"]["name"] == KIND);

@@ -1,4 +1,4 @@
-//! An admission webhook in a pod, which refuses every ConfigMap of its namespace.
+//! An admission webhook that runs in a pod and rejects every new ConfigMap in its namespace.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -13,17 +13,18 @@ use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 pub(crate) const PORT: u16 = 8443;
-/// The reason that the webhook gives.
+/// The message with which the webhook rejects a request.
 pub(crate) const REFUSAL: &str = "the webhook has seen it";
 
-/// Serves in a pod until this process ends. Returns the object that makes the API server call it through a Service.
+/// Serves the webhook in the pod's network namespace until this process exits. Returns the ValidatingWebhookConfiguration that
+/// makes the API server call it through a Service.
 pub(crate) fn serve(pod: &RunningPod, namespace: &str, service: &str) -> Value {
     let identity = rcgen::generate_simple_self_signed([format!("{service}.{namespace}.svc")]).unwrap();
     let key = PrivateKeyDer::try_from(identity.signing_key.serialize_der()).unwrap();
     let config = ServerConfig::builder().with_no_client_auth();
     let config = Arc::new(config.with_single_cert(vec![identity.cert.der().clone()], key).unwrap());
     let listener = inside(&pod.netns, || TcpListener::bind(("::", PORT))).unwrap();
-    // The API server repeats a call that fails.
+    // Errors are ignored, because a failed call is retried.
     thread::spawn(move || listener.incoming().flatten().for_each(|stream| drop(answer(&config, stream))));
     let encode = ["-c", r#"printf %s "$0" | base64 -w 0"#, &identity.cert.pem()];
     let authority = run_command(Command::new("sh").args(encode)).ok().stdout;

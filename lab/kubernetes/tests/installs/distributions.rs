@@ -1,4 +1,4 @@
-//! Nodes that differ from kubeadm's as those of other distributions do.
+//! Tests on nodes that are set up as in Kubernetes distributions other than kubeadm.
 
 use serde_json::json;
 use tartan_kubernetes::{Options, ProxyMode};
@@ -6,7 +6,7 @@ use tartan_scenarios::wait_until;
 
 use crate::common::{PATIENCE, Shared, ask};
 
-/// The directories of MicroK8s.
+/// The CNI plugin and configuration directories of MicroK8s.
 const PLUGINS: &str = "/var/snap/microk8s/current/opt/cni/bin";
 const CONFIGS: &str = "/var/snap/microk8s/current/args/cni-network";
 
@@ -44,7 +44,7 @@ fn nodes_need_neither_kube_proxy_nor_a_usable_default_route_nor_the_usual_ports(
         return;
     };
     for node in cluster.all_nodes() {
-        // As with Vagrant, every node has the same address behind its default route.
+        // As with Vagrant, the interface of the default route has the same address on every node.
         node.shell(
             "ip link add nat0 up type veth peer nat1; ip link set nat1 up; ip address add 10.0.2.15/24 dev nat0
              ip route replace default via 10.0.2.2",
@@ -67,7 +67,7 @@ fn nodes_need_neither_kube_proxy_nor_a_usable_default_route_nor_the_usual_ports(
     assert_eq!(cluster.json(&["tartan", "status"])["n1"]["uplink"]["interface"], json!("eth0"));
     assert_pods_work(&cluster);
 
-    // Without systemd, mounts may be private. The guide has the remedy.
+    // Without systemd, mount propagation may be private. The test then applies the fix from the guide.
     n2.shell("mount --make-rprivate /run").unwrap();
     cluster.replace_agent("n2");
     wait_until("the reason is shown", PATIENCE, || {

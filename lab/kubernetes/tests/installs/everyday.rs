@@ -1,4 +1,4 @@
-//! The everyday checks for each preset, with encryption off and `required`.
+//! Runs the basic feature checks for each preset, with encryption `required` and `off`.
 
 use tartan_kubernetes::{Families, Options, ProxyMode};
 
@@ -7,7 +7,7 @@ use crate::common::everyday::Everyday;
 
 const PASSWORD: &str = "--set=authentication=password";
 
-/// Installs Tartan with `encryption: required` and these flags.
+/// Installs Tartan with `encryption: required` and these flags, and runs the checks with and then without encryption.
 fn check(flags: &[&str], proxy: ProxyMode) {
     let Some(cluster) = Shared::bare(Options { family: Families::Dual, proxy }) else { return };
     let manifest = cluster.manifest(&[flags, &["--set=encryption=required"]].concat()).unwrap();

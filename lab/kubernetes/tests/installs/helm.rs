@@ -1,4 +1,4 @@
-//! The chart, with the real Helm.
+//! Tests of the Helm chart, using the real `helm` program.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +10,7 @@ use crate::common::apps::run_applications;
 use crate::common::{Shared, ask};
 
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/chart");
-/// The values of the chart before it had settings for directories and ports, and when it always named a preset.
+/// The default values of an earlier chart version, which had no settings for directories and ports, and always set a preset.
 const EARLIER_VALUES: &str =
     "{image: 'tartan:0.3.0-dev', interface: '', secrets: [], metrics: false, network: {preset: flannel}}";
 

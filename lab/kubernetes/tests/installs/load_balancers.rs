@@ -1,4 +1,4 @@
-//! Services of type LoadBalancer, reached by a client behind a BGP router.
+//! Tests of LoadBalancer Services, with a client behind a BGP router.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -11,7 +11,7 @@ use tartan_scenarios::wait_until;
 
 use crate::common::{PATIENCE, Shared, ask};
 
-/// The nodes' gateway, which sends each prefix to all nodes that announce it.
+/// The BIRD configuration of the nodes' gateway, which balances each prefix over all nodes that announce it (ECMP).
 const ROUTER: &str = "router id 192.0.2.1; protocol device {}
     protocol kernel { ipv4 { export all; }; merge paths; }
     protocol kernel { ipv6 { export all; }; merge paths; }
@@ -40,7 +40,7 @@ fn addresses(cluster: &Shared, name: &str) -> Vec<IpAddr> {
     ingress.map(|entry| entry["ip"].as_str().unwrap().parse().unwrap()).collect()
 }
 
-/// Waits until a Service has an address in each family, at which the client reaches it.
+/// Waits until the Service has an address in each IP family and the outside client can reach both. Returns the addresses.
 #[track_caller]
 fn reached(cluster: &Shared, name: &str) -> Vec<IpAddr> {
     wait_until(&format!("{name} has addresses"), PATIENCE, || addresses(cluster, name).len() == 2);
@@ -58,7 +58,7 @@ fn on_router(cluster: &Shared, words: &[&str]) -> String {
     run(Command::new("ip").args(["netns", "exec", &cluster.name().netns("wire")]).args(words)).unwrap()
 }
 
-/// Returns how many nodes the router sends packets for an address to.
+/// Returns the number of next hops in the router's route to `address`.
 fn next_hops(cluster: &Shared, address: IpAddr) -> usize {
     let family = if address.is_ipv4() { "-4" } else { "-6" };
     on_router(cluster, &["ip", family, "route", "show", &address.to_string()]).matches("via ").count()
@@ -83,7 +83,7 @@ fn install() -> Option<Shared> {
         calico("IPPool", "lb-ipv6", &json!({"cidr": "2001:db8:1::/120", "allowedUses": ["LoadBalancer"]})),
     ];
     cluster.apply(&json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string()).unwrap();
-    // The installer finds the pool, as in an upgrade, and lets agents write addresses.
+    // Install again, as in an upgrade: the installer now finds the pool, and allows agents to write the addresses of Services.
     cluster.installed(&["--preset", "calico"]);
     Some(cluster)
 }
@@ -110,7 +110,7 @@ fn services_get_addresses_that_routers_learn() {
         assert_eq!(next_hops(&cluster, *only_at_pod), 1);
     }
 
-    // The label keeps the killed agent from coming back.
+    // The label set below prevents the killed agent from restarting.
     let dead = holder(&cluster);
     let node = cluster.all_nodes().into_iter().find(|node| node.name() == dead).unwrap();
     node.signal("tartand", Signal::SIGKILL).unwrap();
@@ -171,7 +171,7 @@ fn another_agent_takes_over_within_25_s_in_a_cluster_of_200_nodes() {
     cluster
         .apply(&json!({"apiVersion": "v1", "kind": "List", "items": objects.collect::<Vec<_>>()}).to_string())
         .unwrap();
-    wait_until("both followers stand by", PATIENCE, || {
+    wait_until("both other agents are standbys", PATIENCE, || {
         let lease = cluster.json(&["get", "lease", "tartan-load-balancer", "--namespace", NAMESPACE]);
         lease["metadata"]["annotations"]["tartan.dev/standbys"]
             .as_str()

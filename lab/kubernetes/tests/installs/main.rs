@@ -1,10 +1,10 @@
-//! Installations that each need a cluster of their own. `cargo xtask soak` runs them.
+//! Installation tests, each of which needs its own cluster. `cargo xtask soak` runs them.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 #[path = "../common/mod.rs"]

@@ -1,4 +1,4 @@
-//! Every preset, in other families and with the other mode of kube-proxy than the shared cluster has.
+//! Tests every preset, with IP families and kube-proxy modes that the shared cluster does not cover.
 
 use tartan_kubernetes::{Families, Options, ProxyMode};
 use tartan_scenarios::policies::only_from;
@@ -34,7 +34,7 @@ fn enforce_a_policy(cluster: &Shared) {
         .unwrap();
     for address in &web.addresses {
         let verdicts = || [&friend, &foe].map(|pod| ask(&pod.netns, *address, 80).is_some());
-        wait_until("the policy holds", PATIENCE, || verdicts() == [true, false]);
+        wait_until("the policy is enforced", PATIENCE, || verdicts() == [true, false]);
     }
 }
 
@@ -89,7 +89,8 @@ fn weave_is_one_encrypted_segment_and_relays() {
             "nft 'table inet cut {{ chain in {{ type filter hook prerouting priority -400; ip saddr {ipv4} drop; ip6 saddr {ipv6} drop; }}; }}'"
         ))
         .unwrap();
-        // A query changes an agent's probes, so packets must pass before the first one.
+        // Check traffic before running `tartan peers`: that query affects the agent's probes, and failover must work without
+        // it.
         wait_until("the pods reach each other again", PATIENCE, || {
             ask(&one.netns, two.addresses[0], 80).is_some()
         });

@@ -1,4 +1,4 @@
-//! Clusters that refuse requests: server-side apply, Pod Security, and `kubectl exec`.
+//! Tests of requests that a cluster may reject: server-side apply, pods that violate Pod Security, and `kubectl exec`.
 
 use serde_json::json;
 use tartan_kubernetes::{NAMESPACE, Options, feed};

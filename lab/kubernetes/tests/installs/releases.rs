@@ -1,4 +1,4 @@
-//! Upgrades from the manifest of commit 24696540, and rollbacks to it.
+//! Tests upgrading from the manifest of commit 24696540, and rolling back to it.
 
 use std::process::Command;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::common::{PATIENCE, Shared, ask};
 const FLAGS: [&str; 2] = ["--preset", "canal"];
 const ENCRYPTED: [&str; 4] = ["--preset", "canal", "--set", "encryption=required"];
 
-/// Returns a cluster without a network, whose nodes have the earlier image.
+/// Returns a cluster in which Tartan is not installed, and whose nodes have the image of the earlier version.
 fn cluster() -> Option<Shared> {
     let image = image_of_24696540()?;
     let cluster = Shared::bare(Options { family: Families::Dual, ..Options::default() })?;

@@ -1,4 +1,4 @@
-//! New clusters that never had kube-proxy.
+//! Tests on new clusters that never ran kube-proxy.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
@@ -61,7 +61,7 @@ fn canal_needs_no_kube_proxy() {
         Duration::from_secs(1),
     );
 
-    // The server is ready after a second, and serves for two more after its stop signal.
+    // The server becomes ready after one second, and keeps serving for two seconds after SIGTERM.
     let script = "trap 'sleep 2; exit' TERM; sleep 1; hostname >/tmp/index.html; httpd -h /tmp; while sleep 0.1; do true; done";
     let (labels, probe) = (json!({"app": "web"}), json!({"httpGet": {"port": 80}, "periodSeconds": 1}));
     let container =
@@ -96,7 +96,7 @@ fn canal_needs_no_kube_proxy() {
     }
     let loads: Vec<Load> = ways.iter().map(|(from, to)| Load::http(from, *to)).collect();
     namespace.ok(&["rollout", "restart", "deployment/web"]);
-    // An agent that starts meanwhile finds the API server without its own rules.
+    // An agent that restarts during the rollout must reach the API server without relying on its own Service rules.
     cluster.replace_agent("control");
     finish();
     wait_until("the old pods are gone", PATIENCE, || {

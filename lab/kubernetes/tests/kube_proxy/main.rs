@@ -1,10 +1,10 @@
-//! Services on real clusters: without kube-proxy, compared with it, and taken over from it.
+//! Tests of Services on real clusters: running without kube-proxy, comparing with kube-proxy, and taking over from it.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 mod absent;

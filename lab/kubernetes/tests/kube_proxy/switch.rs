@@ -12,7 +12,8 @@ use tartan_scenarios::{inside, wait_until};
 use crate::common::{PATIENCE, Shared};
 
 const NODE_PORT: u16 = 30_010;
-/// The ports of the held connections start here. Each is a port of the Service and of its pod.
+/// The port of the first long-lived connection. Each such connection has its own port, which is the same on the Service and the
+/// pod.
 const FIRST_HELD: u16 = 7000;
 const HELD: u16 = 12;
 
@@ -64,10 +65,11 @@ pub(crate) fn go_back(cluster: &Shared) {
     cluster.wait_until_well();
 }
 
-/// Connections to a Service that must not break: from a pod, a node and outside, in both families.
+/// Traffic to a Service that must not be interrupted: from a pod, from a node and from outside, in both IP families.
 pub(crate) struct Traffic<'a> {
     server: &'a RunningPod,
-    /// The clients with their targets. The port of a target is that of the responder.
+    /// Each client's network namespace and the address that it connects to. The address's port is forwarded to the pod's
+    /// responder.
     ways: Vec<(PathBuf, SocketAddr)>,
     held: Vec<Stream>,
 }
@@ -102,7 +104,8 @@ impl<'a> Traffic<'a> {
         Traffic { server, ways, held: Vec::new() }
     }
 
-    /// Opens more connections, and runs a function while these and earlier ones are held and new ones are made.
+    /// Opens more long-lived connections, then runs `change` while continuously making new connections. Asserts that no
+    /// connection fails, including the long-lived ones from earlier calls.
     pub(crate) fn assert_unbroken(&mut self, change: impl FnOnce()) {
         for (from, to) in &self.ways {
             let offset = self.held.len() as u16;
@@ -116,7 +119,7 @@ impl<'a> Traffic<'a> {
         change();
         let broken: Vec<usize> = (0..self.held.len()).filter(|number| !self.held[*number].lives()).collect();
         let count = Load::assert_none_failed(loads);
-        assert!(broken.is_empty(), "the held connections {broken:?} broke; they repeat {:?}", self.ways);
+        assert!(broken.is_empty(), "the held connections {broken:?} broke; they cycle through these paths: {:?}", self.ways);
         println!("none of {} held and {count} new connections broke", self.held.len());
     }
 }

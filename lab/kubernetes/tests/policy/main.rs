@@ -1,10 +1,10 @@
-//! The stories about NetworkPolicies that labs play, told to Kubernetes: policies and labels come by `kubectl`.
+//! Runs the lab's NetworkPolicy scenarios ("stories") on Kubernetes, applying policies and labels with `kubectl`.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 #[path = "../common/mod.rs"]

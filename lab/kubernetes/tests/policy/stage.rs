@@ -1,4 +1,5 @@
-//! The cluster that stories begin with: everybody of [`world`] in pods of real kubelets, listening.
+//! The initial cluster state for policy scenarios: every pod of [`world`] runs under a real kubelet and listens for
+//! connections.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::AsFd;
@@ -19,10 +20,10 @@ use crate::common::{PATIENCE, Shared};
 use tartan_scenarios::policy_traffic::Listeners;
 pub(crate) use tartan_scenarios::policy_traffic::Place;
 
-/// The host beyond the lab's router.
+/// The address of the host outside the cluster, behind the lab's router.
 const BEYOND: &str = "192.0.2.2";
 
-/// The cluster, with the pods and namespaces of stories.
+/// The cluster, with the pods and namespaces that the policy scenarios use.
 pub(crate) struct Stage {
     cluster: Shared,
     pub(crate) places: Vec<Place>,
@@ -31,7 +32,7 @@ pub(crate) struct Stage {
 
 impl Stage {
     pub(crate) fn new(cluster: Shared) -> Stage {
-        // Stories have it as the documentation of Kubernetes says.
+        // The scenarios assume that pods can always reach their own node, as the Kubernetes documentation says.
         set_egress_to_node(&cluster, "allow").unwrap_or_else(|error| panic!("{error:#}"));
         let namespace = |name: &&str| {
             let metadata = json!({"name": name, "labels": {"ns": name}});
@@ -39,7 +40,7 @@ impl Stage {
         };
         write(&cluster, NAMESPACES.iter().map(namespace).collect());
         for name in NAMESPACES {
-            // Without it no pod can be created.
+            // Pods cannot be created until the namespace has its default service account.
             wait_until("a namespace has its service account", PATIENCE, || {
                 cluster.kubectl(&["get", "serviceaccount", "default", "--namespace", name]).is_ok()
             });
@@ -59,7 +60,7 @@ impl Stage {
         self.places.iter().find(|place| place.name == name).unwrap_or_else(|| panic!("no place {name}"))
     }
 
-    /// What stands for a name in the policies of stories.
+    /// Returns the CIDR that replaces a placeholder name in a scenario's policies.
     pub(crate) fn range(&self, name: &str) -> String {
         match name {
             "everything" => Cidr::everything(Family::Ipv4).to_string(),
@@ -72,13 +73,13 @@ impl Stage {
         write(&self.cluster, objects.iter().map(|object| serde_json::to_value(object).unwrap()).collect());
     }
 
-    /// Deletes an object of a namespace.
+    /// Deletes a namespaced object, given as `namespace/name`.
     pub(crate) fn delete(&self, kind: ObjectKind, name: &str) {
         let (namespace, name) = name.split_once('/').unwrap();
         self.cluster.ok(&["delete", kind.name(), name, "--namespace", namespace]);
     }
 
-    /// Sets a label, or takes it away.
+    /// Sets a label on a pod or namespace, or removes it if `value` is `None`.
     pub(crate) fn label(&self, of: &Labelled, key: &str, value: Option<&str>) {
         let label = value.map_or_else(|| format!("{key}-"), |value| format!("{key}={value}"));
         let (namespace, words) = match of {
@@ -92,7 +93,7 @@ impl Stage {
         self.cluster.ok(&[&["label"][..], &words, &[label.as_str()], &flags].concat());
     }
 
-    /// Deletes all policies, for the next story.
+    /// Deletes all NetworkPolicies, to prepare for the next scenario.
     pub(crate) fn delete_all(&self) {
         self.cluster.ok(&["delete", "networkpolicies", "--all", "--all-namespaces"]);
     }
@@ -107,7 +108,7 @@ impl Drop for Stage {
     }
 }
 
-/// Says whether policies keep pods from their own node.
+/// Sets `egressToNode`, which controls whether policies apply to traffic from pods to their own node.
 fn set_egress_to_node(cluster: &Shared, value: &str) -> Result<String> {
     let patch = json!({"spec": {"egressToNode": value}}).to_string();
     cluster.kubectl(&["patch", "clusternetwork", "default", "--type=merge", "--patch", &patch])
@@ -118,7 +119,7 @@ fn write(cluster: &Shared, objects: Vec<Value>) {
     cluster.apply(&list.to_string()).unwrap_or_else(|error| panic!("{error:#}"));
 }
 
-/// A pod with the ports that stories call by name.
+/// Returns a Pod with the named ports that the scenarios refer to.
 fn pod(name: &str) -> Value {
     let (namespace, short) = name.split_once('/').unwrap();
     let named = SERVED_PORTS.iter().flat_map(|port| {
@@ -139,7 +140,7 @@ fn pod(name: &str) -> Value {
     })
 }
 
-/// Has the lab's router send what is for pods to their nodes.
+/// Adds a route to each node's pod CIDR on the lab's router, so that the outside host can reach pods.
 fn lead_the_outside_in(cluster: &Shared) {
     let nodes = cluster.ok(&["get", "nodes", "--output=json"]);
     let nodes: Value = serde_json::from_str(&nodes).unwrap();
@@ -164,9 +165,9 @@ fn places(cluster: &Shared) -> Vec<Place> {
     for (number, node) in (2..).zip(NODES) {
         let netns = netns::open(&Path::new(netns::DIRECTORY).join(cluster.name().netns(node))).unwrap();
         let afar = places.iter().find(|place| world::node_of(place.name.split_once('/').unwrap().1) != node);
-        let afar = afar.expect("somebody on another node").addresses[0];
+        let afar = afar.expect("a pod on another node").addresses[0];
         let known_as = netns::run_in(netns.as_fd(), || source(afar)).unwrap();
-        // The control plane has the first address of the wire.
+        // The control plane has the first underlay address, so the workers start at 172.30.0.2.
         let address = [IpAddr::from([172, 30, 0, number])];
         places.push(Place {
             name: format!("node:{node}"),
@@ -181,7 +182,7 @@ fn places(cluster: &Shared) -> Vec<Place> {
     places
 }
 
-/// The address that is spoken from to another, by the routes of the calling thread's namespace.
+/// Returns the source address that the calling thread's network namespace uses to reach `to`.
 fn source(to: IpAddr) -> IpAddr {
     let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
     socket.connect(SocketAddr::new(to, 9)).unwrap();

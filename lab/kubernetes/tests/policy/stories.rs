@@ -1,4 +1,4 @@
-//! Stories, told one after the other.
+//! Runs the policy scenarios ("stories") one after another.
 
 use std::time::{Duration, Instant};
 
@@ -9,11 +9,11 @@ use crate::common::Shared;
 use crate::stage::Stage;
 use tartan_scenarios::policy_traffic::questions::{self, Question};
 
-/// How soon nodes have what was written.
+/// Maximum time until all nodes have applied a change.
 const CATCH_UP: Duration = Duration::from_secs(5);
-/// Set by `cargo xtask soak`, which tells all stories.
+/// The environment variable that `cargo xtask soak` sets to run all scenarios.
 const ALL: &str = "TARTAN_ALL_STORIES";
-/// What a short run tells: of each kind one.
+/// The scenarios of a default run: one of each kind.
 const CHOSEN: [&str; 11] = [
     "allow-all",
     "block-except",
@@ -27,7 +27,7 @@ const CHOSEN: [&str; 11] = [
     "port-range",
     "port-udp",
 ];
-/// The prefixes of stories that are not told here: the cluster has no definitions of other policies than its own.
+/// Name prefixes of the scenarios that are skipped, because this cluster has no CRDs for their policy kinds.
 const UNKNOWN: [&str; 3] = ["calico-", "cnp-", "istio-"];
 
 #[test]
@@ -45,7 +45,7 @@ fn stories_end_as_they_say_in_kubernetes() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// What a story says that is not so. At the end all is as it was at the beginning.
+/// Runs a scenario, and returns the expectations that failed. Afterwards it deletes all policies and restores the labels.
 fn tell(stage: &Stage, story: &Case) -> Vec<String> {
     let mut wrong = Vec::new();
     let mut relabelled: Vec<(&Labelled, &str)> = Vec::new();
@@ -69,7 +69,7 @@ fn tell(stage: &Stage, story: &Case) -> Vec<String> {
     wrong.extend(differences(stage, story, &due));
     stage.delete_all();
     for (of, key) in relabelled {
-        // Everybody begins with one label, which is the own name.
+        // Each pod and namespace starts with a single label, whose value is its own name.
         let own = match of {
             Labelled::Pod(name) => name.split_once('/').map(|(_, name)| name).filter(|_| key == "pod"),
             Labelled::Namespace(name) => Some(name.as_str()).filter(|_| key == "ns"),
@@ -79,7 +79,8 @@ fn tell(stage: &Stage, story: &Case) -> Vec<String> {
     wrong
 }
 
-/// What is not so of all that has to hold now. It has to hold twice: what has reached one node only may look right.
+/// Probes until all expectations in `due` are met, and returns those that still fail at the deadline. They must be met twice in
+/// a row, because a change that has reached only one node may give the right results by chance.
 fn differences(stage: &Stage, story: &Case, due: &[&Expectation]) -> Vec<String> {
     let question = |expectation: &Expectation, (from, to): &(String, String), expected| Question {
         from: stage.place(from),
@@ -91,7 +92,7 @@ fn differences(stage: &Stage, story: &Case, due: &[&Expectation]) -> Vec<String>
     };
     let mut questions = Vec::new();
     for expectation in due.iter().copied() {
-        assert_eq!(expectation.client_port, None, "{}: any port will do here", story.name);
+        assert_eq!(expectation.client_port, None, "{}: fixed client ports are not supported here", story.name);
         let cells = expectation.matrix.iter();
         questions.extend(cells.map(|(pair, expected)| question(expectation, pair, *expected)));
     }

@@ -1,4 +1,4 @@
-//! Nodes of which only the objects are there: as the cluster, people and the nodes' agents write them.
+//! Simulates thousands of nodes by writing only their API objects, as Kubernetes, users and the nodes' agents would.
 
 use std::collections::BTreeMap;
 
@@ -14,18 +14,18 @@ use tartan_store_kube::{KubeClient, Resource};
 
 pub(crate) const NODES: u32 = 5_000;
 pub(crate) const PODS: u32 = 10 * NODES;
-/// Pods of a Deployment, which have the same labels.
+/// Number of pods in each Deployment. They all have the same labels.
 const REPLICAS: u32 = 25;
-/// Each has a namespace, where the pods of its Deployments are.
+/// Number of teams. Each team has a namespace for the pods of its Deployments.
 const TEAMS: u32 = 100;
-/// The teams whose pods a NetworkPolicy shuts for those of others.
+/// Number of teams with a NetworkPolicy that denies ingress from other teams' pods.
 const CLOSED_TEAMS: u32 = 10;
 
-/// Begins the names of the nodes.
+/// The prefix of the simulated nodes' names.
 const PREFIX: &str = "peer-";
-/// Their first address is that of this node of a lab, behind all that are there.
+/// The lab node index from which the simulated nodes' addresses start. It is above the index of every real node.
 const FIRST_INDEX: u32 = 250;
-/// So many requests are on their way at once. By default API servers refuse more than 200 that change something.
+/// Number of concurrent requests. By default the API server rejects more than 200 concurrent mutating requests.
 const AT_ONCE: usize = 32;
 
 /// Writes all objects, which takes two or three minutes.
@@ -33,7 +33,7 @@ pub(crate) fn write(client: &KubeClient, has_policies: bool) -> Result<()> {
     parallel::each((0..TEAMS).collect(), AT_ONCE, |number| write_team(client, number, has_policies))?;
     let nodes = builtin("nodes");
     parallel::each((0..NODES).collect(), AT_ONCE, |number| create(client, &nodes, &node(number)))?;
-    // What agents write is owned by them, which takes their uids.
+    // The agents' objects have owner references to their Nodes, so read the Nodes back to get their UIDs.
     let mut written: Vec<KubeNode> = client.list(&nodes)?;
     written.retain(|node| node.metadata.name.starts_with(PREFIX));
     parallel::each((0..).zip(written).collect(), AT_ONCE, |(number, node)| publish(client, number, &node))
@@ -59,7 +59,7 @@ fn write_team(client: &KubeClient, number: u32, has_policies: bool) -> Result<()
     create(client, &policies, &policy)
 }
 
-/// A Node with its range of pod addresses, and labels as clouds have them.
+/// Returns a Node with a pod CIDR and the labels that cloud providers typically set.
 fn node(number: u32) -> Value {
     let (name, block) = (format!("{PREFIX}{number}"), number + 256);
     let range = format!("10.{}.{}.0/24", 128 + block / 256, block % 256);
@@ -81,7 +81,7 @@ fn node(number: u32) -> Value {
     })
 }
 
-/// Writes the pods of a node, and what its agent publishes.
+/// Writes a node's Pods, and the NodeState and NodeEndpoints that its agent would publish.
 fn publish(client: &KubeClient, number: u32, owner: &KubeNode) -> Result<()> {
     let name = &owner.metadata.name;
     let range = *owner.pod_cidrs().first().context("a Node without podCIDRs")?;
@@ -106,7 +106,7 @@ fn publish(client: &KubeClient, number: u32, owner: &KubeNode) -> Result<()> {
     let mut endpoints = BTreeMap::new();
     for place in 0..PODS / NODES {
         let object = pod(place * NODES + number, name);
-        // Its agent publishes what it reads of it.
+        // Parse the pod as the agent would, to publish the same data.
         let (pod, read) = read_pod(object.clone()).map_err(Error::msg)?;
         create(client, &builtin("pods").in_namespace(pod.namespace.as_str()), &object)?;
         let key = AttachmentKey {
@@ -116,8 +116,8 @@ fn publish(client: &KubeClient, number: u32, owner: &KubeNode) -> Result<()> {
         let endpoint = PublishedEndpoint {
             pod,
             network: "default".parse()?,
-            // The first two are the node's.
-            addresses: [range.nth(u128::from(place) + 2).context("a range without room")?].into(),
+            // The first two addresses of the range are reserved for the node.
+            addresses: [range.nth(u128::from(place) + 2).context("the pod CIDR is too small")?].into(),
             labels: read.labels,
             ports: read.ports.into(),
             service_account: read.service_account,
@@ -133,7 +133,7 @@ fn publish(client: &KubeClient, number: u32, owner: &KubeNode) -> Result<()> {
     Ok(client.apply(&custom("nodeendpoints"), name, &published)?)
 }
 
-/// A pod as a Deployment makes it, and as it is bound to its node.
+/// Returns a Pod as a Deployment would create it, already bound to its node.
 fn pod(number: u32, node: &str) -> Value {
     let deployment = number / REPLICAS;
     let (app, hash) = (format!("app-{deployment}"), format!("{:08x}", deployment + 0x5d69_b7c8));
@@ -172,6 +172,6 @@ fn custom(plural: &'static str) -> Resource {
 
 fn create(client: &KubeClient, resource: &Resource, object: &Value) -> Result<()> {
     let is_new = client.create(resource, object)?;
-    ensure!(is_new, "{} is there already", object["metadata"]["name"]);
+    ensure!(is_new, "{} already exists", object["metadata"]["name"]);
     Ok(())
 }

@@ -1,11 +1,11 @@
-//! How long an agent takes to start in a cluster of Kubernetes with thousands of nodes, and how much memory it has then. Run by
-//! `cargo xtask bench`.
+//! Benchmark of an agent's startup time and memory use in a Kubernetes cluster with thousands of nodes. Run by `cargo xtask
+//! bench`.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on failure"
 )]
 
 mod crowd;
@@ -22,14 +22,14 @@ use tartan_store_kube::{KubeClient, KubeConfig};
 
 use crowd::{NODES, PODS};
 
-/// The one node that is there, and the range of its pods.
+/// The name of the only real node, and its pod CIDR.
 const NODE: &str = "n1";
 const RANGE: &str = "10.244.1.0/24";
-/// The usual pool has room for only 256 nodes. This one must not overlap the range of Services.
+/// A larger pool, because the default one has room for only 256 nodes. It must not overlap the Service CIDR.
 const POOLS: &str = "pools=[{cidr: 10.128.0.0/9, blockSize: 24}]";
-/// How long the agent may take, also if it was compiled without optimization.
+/// Maximum time for the agent to become healthy, even in a debug build.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// How often it is asked whether it is healthy: each answer costs it some milliseconds.
+/// Interval between health queries. Each query costs the agent a few milliseconds, so polling faster would distort the result.
 const LOOK: Duration = Duration::from_millis(100);
 
 #[test]
@@ -53,7 +53,7 @@ fn scale() {
     println!("BENCH-END");
 }
 
-/// Creates a cluster, and prints its rows.
+/// Creates a cluster, measures the agent's start, and prints the table rows.
 fn measure(cache: &Cache, version: Release, has_policy: bool) {
     let (variant, settings, max_memory_mb): (&str, &[&str], f64) = match has_policy {
         true => ("", &[POOLS], 60.0),
@@ -63,7 +63,7 @@ fn measure(cache: &Cache, version: Release, has_policy: bool) {
     let setup = Setup { version, ranges: &[&[RANGE]], settings };
     let agents = Agents::up(&name, cache, setup).unwrap_or_else(|error| panic!("{error:#}"));
     let lab = Lab::borrowed(&agents.name().to_string());
-    // It would follow every object while they are written.
+    // Stop the agent, which would otherwise process every object as it is written.
     lab.end_agent(NODE, Signal::SIGTERM);
     configure(&agents, &lab);
     crowd::write(&client(&agents, &lab), has_policy).unwrap_or_else(|error| panic!("{error:#}"));
@@ -76,14 +76,14 @@ fn measure(cache: &Cache, version: Release, has_policy: bool) {
             "",
         );
         figures::memory(&format!("{kernel}{variant}: resident memory"), start.resident_kib, max_memory_mb);
-        // It was healthy only because all of them are.
+        // Verify that the agent had programmed the routes to all nodes when it reported healthy.
         lab.wait_for_blocks(NODE, NODES as usize, Duration::ZERO);
         lab.assert_in_sync(NODE);
     }
 }
 
-/// Has the agent ask the API server itself, as the proxy before it takes processor time from both. Paths are not probed: no other
-/// node is there to answer.
+/// Connects the agent directly to the API server, because the fault proxy would take CPU time from both. Also disables path
+/// probes, because the simulated nodes cannot answer them.
 fn configure(agents: &Agents, lab: &Lab) {
     let control = agents.control();
     let [proxy, server] = [control.proxy(), control.server()].map(|address| address.unwrap().to_string());
@@ -96,7 +96,7 @@ fn edit(file: &Path, change: impl FnOnce(String) -> String) {
     fs::write(file, change(text)).unwrap();
 }
 
-/// A client that is the cluster's administrator, beside the API server.
+/// Returns a client with administrator credentials, opened in the API server's network namespace.
 fn client(agents: &Agents, lab: &Lab) -> KubeClient {
     let config = KubeConfig::File(agents.control().folder().join("admin.conf"));
     inside(&lab.netns("control"), || KubeClient::open(&config).unwrap())

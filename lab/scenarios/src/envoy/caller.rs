@@ -1,4 +1,4 @@
-//! A client of HTTP/1.1 that sends paths byte by byte: libraries correct them.
+//! A minimal HTTP/1.1 client that sends request paths verbatim. HTTP libraries would normalize them.
 
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -10,23 +10,23 @@ use rustls::StreamOwned;
 use super::Pki;
 use crate::inside;
 
-/// How long a connection, and each answer, may take.
+/// Timeout for connecting, and for each read.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Bytes in both directions, encrypted or not.
+/// A bidirectional byte stream: plain TCP or TLS.
 trait Wire: Read + Write + Send {}
 impl<T: Read + Write + Send> Wire for T {}
 
-/// One connection, which stays open between requests.
+/// An HTTP client with one connection, which stays open between requests.
 pub struct Caller {
     wire: BufReader<Box<dyn Wire>>,
 }
 
 impl Caller {
-    /// Connects from a network namespace; with TLS as the owner of a certificate.
+    /// Connects from a network namespace. If `tls` is set, uses TLS with the client certificate that it names.
     ///
     /// # Errors
-    /// When there is no connection in time. The handshake of TLS comes with the first request.
+    /// Fails if the TCP connection is refused or times out. The TLS handshake happens later, with the first request.
     pub fn connect(netns: &Path, to: SocketAddr, tls: Option<(&Pki, &str)>) -> io::Result<Caller> {
         let stream = inside(netns, || TcpStream::connect_timeout(&to, PATIENCE))?;
         stream.set_nodelay(true)?;
@@ -38,10 +38,10 @@ impl Caller {
         Ok(Caller { wire: BufReader::new(wire) })
     }
 
-    /// Sends a request without a body, and returns the status of its answer.
+    /// Sends a request without a body, and returns the response's status code.
     ///
     /// # Errors
-    /// When the connection ends, or what comes is no answer.
+    /// Fails if the connection closes or times out, or if the response is malformed.
     pub fn request(&mut self, method: &str, path: &str, headers: &[(&str, &str)]) -> io::Result<u16> {
         let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
         self.send(format!("{method} {path} HTTP/1.1\r\nhost: example.com\r\n{headers}\r\n").as_bytes())?;
@@ -63,10 +63,11 @@ impl Caller {
         Ok(status)
     }
 
-    /// Sends bytes that are no request, if there are any, and returns what comes next: nothing if the connection was closed.
+    /// Sends raw bytes, which may be empty, and returns the next bytes received. The result is empty if the peer closed the
+    /// connection.
     ///
     /// # Errors
-    /// When it was reset, or nothing comes in time.
+    /// Fails if the connection is reset or the read times out.
     pub fn exchange(&mut self, sent: &[u8]) -> io::Result<Vec<u8>> {
         self.send(sent)?;
         let received = self.wire.fill_buf()?.to_vec();
@@ -79,7 +80,7 @@ impl Caller {
         self.wire.get_mut().flush()
     }
 
-    /// The next line of an answer's head, which is empty at its end.
+    /// Reads the next line of the response header. An empty line marks the end of the header.
     fn line(&mut self) -> io::Result<String> {
         let mut line = String::new();
         match self.wire.read_line(&mut line)? {

@@ -1,4 +1,4 @@
-//! Configurations of Envoy: those of the documentation's examples, and what Istio makes of its own.
+//! Envoy configurations for tests: the documentation's examples, and equivalents of the ones that Istio generates.
 
 use std::fs;
 use std::net::IpAddr;
@@ -7,15 +7,15 @@ use std::path::Path;
 use serde_json::{Value, json};
 use tartan_objects::object;
 
-/// The examples of the documentation.
+/// The directory of the documentation's examples, relative to this crate.
 const EXAMPLES: &str = "../../docs/examples/service-mesh";
 const WAYPOINT: &str = include_str!("waypoint.yaml");
 const ZTUNNEL: &str = include_str!("ztunnel.yaml");
-/// The filter that asks about requests.
+/// The name of Envoy's HTTP filter for external authorization.
 pub const ASKS_HTTP: &str = "envoy.filters.http.ext_authz";
 
-/// Envoy beside an application, as in `envoy.yaml`, with a certificate `FILE.crt` of a folder. Envoy itself also plays the
-/// application: it serves every path, and port 5432 sends back what it gets.
+/// Returns the sidecar configuration from the example `envoy.yaml`, using the certificate `<file>.crt` in `certificates`. The
+/// same Envoy also acts as the application: it serves every HTTP path, and echoes data on port 5432.
 pub fn sidecar(certificates: &Path, file: &str) -> Value {
     let mut config = parsed(&example("envoy.yaml"), certificates, file);
     let echo = json!({"name": "envoy.filters.network.echo",
@@ -25,24 +25,27 @@ pub fn sidecar(certificates: &Path, file: &str) -> Value {
     config
 }
 
-/// An application alone, which serves every path at a port.
+/// Returns a configuration in which Envoy acts only as an application that serves every HTTP path on `port`.
 pub fn application(port: u16) -> Value {
     json!({"static_resources": {"listeners": [listener("0.0.0.0", port, &serving())]}})
 }
 
-/// A waypoint, for a server that takes plain HTTP where ztunnel would take HBONE.
+/// Returns the configuration of an Istio waypoint proxy. It forwards plain HTTP to `server`, where a real waypoint would send
+/// HBONE to ztunnel.
 pub fn waypoint(certificates: &Path, file: &str, server: IpAddr) -> Value {
     parsed(&WAYPOINT.replace("SERVER", &server.to_string()), certificates, file)
 }
 
-/// A client's way to port 8080 of a server behind a waypoint, at port 15001 of the client itself.
+/// Returns a configuration that simulates a client's ztunnel. It listens on port 15001, and forwards through the waypoint to
+/// port 8080 of `server`.
 pub fn ztunnel(certificates: &Path, file: &str, waypoint: IpAddr, server: IpAddr) -> Value {
     let text = ZTUNNEL.replace("WAYPOINT", &waypoint.to_string());
     parsed(&text.replace("SERVER", &server.to_string()), certificates, file)
 }
 
-/// Has sidecars ask as Istio's do, by what it makes of `mesh-config.yaml`, `istio.yaml` and `retry.yaml`: one filter marks the
-/// requests that a policy with the action CUSTOM matches, and another one asks about those (Istio, `pilot/pkg/security/authz`).
+/// Replaces a sidecar's authorization filters with those that Istio generates from `mesh-config.yaml`, `istio.yaml` and
+/// `retry.yaml`. An RBAC filter marks the requests that match a policy with the action CUSTOM, and an `ext_authz` filter checks
+/// the marked requests (Istio, `pilot/pkg/security/authz`).
 pub fn ask_as_istio(config: &mut Value) {
     let mesh = documents(&example("mesh-config.yaml")).remove(0);
     let provider = &mesh["meshConfig"]["extensionProviders"][0];
@@ -89,7 +92,7 @@ pub fn ask_as_istio(config: &mut Value) {
     }
 }
 
-/// Puts others in the place of a filter, wherever it stands; none to take it out.
+/// Replaces the named filter with `others` everywhere in the configuration. An empty `others` removes the filter.
 pub fn replace(config: &mut Value, filter: &str, others: &[Value]) {
     let mut is_found = false;
     walk(config, &mut |part| {
@@ -102,7 +105,7 @@ pub fn replace(config: &mut Value, filter: &str, others: &[Value]) {
     assert!(is_found, "there is no filter {filter}");
 }
 
-/// Sets a key to another value, wherever it is written.
+/// Sets every occurrence of `key` in the configuration to `value`.
 pub fn set(config: &mut Value, key: &str, value: &Value) {
     let mut is_found = false;
     walk(config, &mut |part| {
@@ -123,7 +126,7 @@ fn walk(part: &mut Value, change: &mut dyn FnMut(&mut Value)) {
     }
 }
 
-/// A filter that serves every path.
+/// Returns a filter that answers every HTTP path with status 200.
 fn serving() -> Value {
     let route = json!({"match": {"prefix": "/"},
         "direct_response": {"status": 200, "body": {"inline_string": "served\n"}}});
@@ -151,7 +154,7 @@ fn example(name: &str) -> String {
     fs::read_to_string(path).expect("an example")
 }
 
-/// A configuration with certificates of a folder, whose listeners take both address families.
+/// Parses a configuration, after changing it to use the certificates in `certificates` and to listen on both IP families.
 fn parsed(text: &str, certificates: &Path, file: &str) -> Value {
     let certificates = certificates.display();
     let text = text.replace("/etc/envoy/tls/tls.", &format!("{certificates}/{file}."));

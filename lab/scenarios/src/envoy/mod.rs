@@ -1,4 +1,4 @@
-//! Unmodified builds of Envoy in pods, the certificates of a service mesh, and a client of them.
+//! Test helpers for service meshes: unmodified Envoy builds that run in pods, mesh certificates, and an HTTP client.
 
 mod caller;
 pub mod config;
@@ -18,16 +18,17 @@ use crate::{holds_within, inside};
 pub use caller::Caller;
 pub use pki::Pki;
 
-/// The versions that `cargo xtask envoy` downloads, the newest first.
+/// The Envoy versions that `cargo xtask envoy` downloads, newest first.
 pub const VERSIONS: [&str; 2] = ["1.40.0", "1.36.4"];
-/// Where they are, below the home folder.
+/// The directory of the downloaded Envoy binaries, relative to the home directory.
 const CACHE: &str = ".cache/tartan-envoy";
-/// How long it may take until all listeners answer.
+/// Maximum time until all of Envoy's listeners accept connections.
 const START: Duration = Duration::from_secs(30);
 const ANSWER: Duration = Duration::from_secs(1);
 const LOG: &str = "log";
 
-/// Returns the program of a version. None if the cache lacks it: then the test is skipped, and this has printed why.
+/// Returns the path of the Envoy binary of this version. If it is not in the cache, prints that the test is skipped and returns
+/// `None`.
 pub fn cached(version: &str) -> Option<PathBuf> {
     let home = std::env::var_os("HOME").map(PathBuf::from);
     let program = home.map(|home| home.join(CACHE).join(version).join("envoy")).filter(|it| it.is_file());
@@ -37,27 +38,29 @@ pub fn cached(version: &str) -> Option<PathBuf> {
     program
 }
 
-/// A running Envoy; it ends with this.
+/// A running Envoy process, which is killed on drop.
 pub struct Envoy {
     process: Child,
     folder: TempDir,
 }
 
 impl Envoy {
-    /// Starts it in a network namespace, and waits until its listeners answer.
+    /// Starts Envoy in a network namespace, and waits until its listeners accept connections.
     #[track_caller]
     pub fn start(binary: &Path, netns: &Path, config: &Value) -> Envoy {
         let folder = tempfile::tempdir().expect("a folder");
         let file = folder.path().join("envoy.json");
         fs::write(&file, config.to_string()).expect("to write");
-        // Envoy opens its standard output once more for the access log: without `append` one would overwrite the other.
+        // Envoy reopens its standard output for the access log. Without `append`, the two descriptors would overwrite each
+        // other's output.
         let log = OpenOptions::new().create(true).append(true).open(folder.path().join(LOG)).expect("a log");
         let mut command = Command::new(binary);
         command.arg("--config-path").arg(file).args(["--concurrency", "1", "--log-level", "warning"]);
-        // Otherwise it would share memory with others of this machine, and keep its access log back for 10 s.
+        // Without these flags, Envoy would share memory with other instances on this machine, and buffer its access log for 10
+        // s.
         command.args(["--disable-hot-restart", "--file-flush-interval-msec", "20"]);
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("a descriptor")).stderr(log);
-        let process = inside(netns, || command.spawn().expect("it starts"));
+        let process = inside(netns, || command.spawn().expect("Envoy should start"));
         let mut envoy = Envoy { process, folder };
         let listeners = listeners(config);
         let answers = |at: &SocketAddr| TcpStream::connect_timeout(at, ANSWER).is_ok();
@@ -70,7 +73,7 @@ impl Envoy {
         envoy
     }
 
-    /// Returns what it has written so far: its access log, and its warnings.
+    /// Returns Envoy's output so far: its access log and its warnings.
     pub fn log(&self) -> String {
         let bytes = fs::read(self.folder.path().join(LOG)).expect("a log");
         String::from_utf8_lossy(&bytes).into_owned()
@@ -79,13 +82,13 @@ impl Envoy {
 
 impl Drop for Envoy {
     fn drop(&mut self) {
-        // It may have ended, with the lab or by itself.
+        // Ignore errors: Envoy may have exited already, on its own or when the lab was taken down.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 }
 
-/// Returns where listeners are called from their own network namespace.
+/// Returns the addresses at which the configured listeners are reachable from Envoy's own network namespace.
 fn listeners(config: &Value) -> Vec<SocketAddr> {
     let called_at = |listener: &Value| {
         let written = &listener["address"]["socket_address"];

@@ -1,4 +1,4 @@
-//! The certificates of a service mesh: each names a service account by its SPIFFE id.
+//! Certificates for a test service mesh. Each identifies a service account by its SPIFFE ID.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,19 +13,19 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
-/// The authority's certificate, which stands beside every other.
+/// The file name of the CA certificate, which is in the same directory as the issued certificates.
 const AUTHORITY: &str = "ca.crt";
-/// What all servers are called. Clients of the mesh go by the authority alone.
+/// The DNS name in every issued certificate. Mesh clients verify only the CA, so all servers can share one name.
 const SERVER: &str = "server.test";
 
-/// An authority, and the folder with what it has issued.
+/// A certificate authority (CA), and the directory with the certificates that it has issued.
 pub struct Pki {
     authority: CertifiedIssuer<'static, KeyPair>,
     folder: PathBuf,
 }
 
 impl Pki {
-    /// Makes an authority, and writes its certificate as `ca.crt`.
+    /// Creates a CA, and writes its certificate to `ca.crt` in `folder`.
     pub fn new(folder: &Path) -> Pki {
         let mut params = params("tartan-lab", Vec::new());
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -35,10 +35,10 @@ impl Pki {
         Pki { authority, folder: folder.into() }
     }
 
-    /// Writes `FILE.crt` and `FILE.key` for a service account.
+    /// Issues a certificate for a service account, and writes it to `<file>.crt` and `<file>.key`.
     pub fn issue(&self, file: &str, namespace: &str, account: &str) {
         let id = format!("spiffe://cluster.local/ns/{namespace}/sa/{account}");
-        // Envoy takes the first URI for the principal.
+        // Envoy uses the first URI name as the principal.
         let names = vec![
             SanType::URI(id.try_into().expect("ASCII")),
             SanType::DnsName(SERVER.try_into().expect("ASCII")),
@@ -49,12 +49,12 @@ impl Pki {
         fs::write(self.path(file, "key"), key.serialize_pem()).expect("to write");
     }
 
-    /// Returns the folder with all files.
+    /// Returns the directory with the certificates and keys.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// Begins a connection as the owner of a certificate.
+    /// Creates a TLS client connection that authenticates with the certificate `<file>.crt`.
     pub(super) fn client(&self, file: &str) -> ClientConnection {
         let mut roots = RootCertStore::empty();
         roots.add(self.authority.der().clone()).expect("an authority");
@@ -74,7 +74,8 @@ impl Pki {
     }
 }
 
-/// Authority and account need different names: a certificate with the name of its issuer would count as signed by itself.
+/// Returns certificate parameters with this common name. A service account's name must differ from the CA's, because a
+/// certificate whose subject equals its issuer is treated as self-signed.
 fn params(name: &str, alternative_names: Vec<SanType>) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.subject_alt_names = alternative_names;

@@ -1,4 +1,4 @@
-//! Somebody who answers wherever a story may knock, beside the responders of the lab's pods.
+//! Listeners on every port that a policy scenario may probe, in addition to the responders in the lab's pods.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, TcpListener, UdpSocket};
@@ -18,14 +18,14 @@ use tartan_oracle::cases::world::SERVED_PORTS;
 use super::Place;
 use super::messages::{init_ack, payload};
 
-/// The ports that somebody is to answer on, by TCP and UDP; by SCTP it is on all.
+/// The TCP and UDP ports to listen on. SCTP is answered on all ports.
 pub(super) const PORTS: [u16; 9] = [1, 53, 79, 80, 81, 82, 90, 91, 65_535];
-/// How many sockets are told of at once.
+/// Maximum number of events returned by one `epoll_wait`.
 const EVENTS: usize = 64;
-/// How often it is looked whether all is over, in milliseconds.
+/// Interval at which the thread checks whether it must stop, in milliseconds.
 const LOOK: u8 = 50;
 
-/// They answer as long as this lives.
+/// A background thread that answers on all test ports. It stops on drop.
 pub struct Listeners {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
@@ -51,13 +51,14 @@ impl Drop for Listeners {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            // What it panicked with was told already.
+            // Ignore a panic in the thread: its message has already been printed.
             let _ = thread.join();
         }
     }
 }
 
-/// Each answers by the address that it was asked at.
+/// Opens the listening sockets of a place. Each is bound to a single address, so that replies come from the address that was
+/// probed.
 fn ears(place: &Place) -> Vec<Ear> {
     let open = || -> Vec<Ear> {
         let ports = PORTS.iter().filter(|port| !(place.is_pod() && SERVED_PORTS.contains(*port)));
@@ -67,18 +68,18 @@ fn ears(place: &Place) -> Vec<Ear> {
         };
         ports.flat_map(on).chain(place.addresses.iter().copied().map(sctp)).collect()
     };
-    netns::run_in(place.netns.as_fd(), open).expect("to enter")
+    netns::run_in(place.netns.as_fd(), open).expect("to enter the namespace")
 }
 
 fn tcp(at: IpAddr, port: u16) -> Ear {
     let listener = TcpListener::bind((at, port)).unwrap_or_else(|error| panic!("{at} {port}: {error}"));
-    listener.set_nonblocking(true).expect("a socket that does not wait");
+    listener.set_nonblocking(true).expect("a nonblocking socket");
     Ear::Tcp(listener)
 }
 
 fn udp(at: IpAddr, port: u16) -> Ear {
     let socket = UdpSocket::bind((at, port)).unwrap_or_else(|error| panic!("{at} {port}: {error}"));
-    socket.set_nonblocking(true).expect("a socket that does not wait");
+    socket.set_nonblocking(true).expect("a nonblocking socket");
     Ear::Udp(socket)
 }
 
@@ -104,13 +105,13 @@ fn listen(ears: &[Ear], stop: &AtomicBool) {
     }
     let mut events = [EpollEvent::empty(); EVENTS];
     while !stop.load(Ordering::Relaxed) {
-        // An interrupted wait looks once too often.
+        // Treat an interrupted wait as zero events, and wait again.
         let count = epoll.wait(&mut events, EpollTimeout::from(LOOK)).unwrap_or_default();
         events[..count].iter().for_each(|event| answer(by_key[&event.data()]));
     }
 }
 
-/// Who does not hear the answer is not our trouble.
+/// Answers everything that is pending on a socket. Send errors are ignored, because the client detects a missing reply.
 fn answer(ear: &Ear) {
     let mut buffer = [0; 2048];
     match ear {

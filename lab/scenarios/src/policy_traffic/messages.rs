@@ -1,21 +1,23 @@
-//! What is said by protocols that nobody has sockets for: the first message of each and its answer.
+//! Builds and recognizes the ICMP and SCTP packets that the tests send over raw sockets: the first request of each protocol,
+//! and its reply.
 
 use etherparse::{IcmpEchoHeader, Icmpv4Header, Icmpv4Type, Icmpv6Header, Icmpv6Type};
 use tartan_model::Family;
 
-/// Types of ICMP messages (RFC 792, RFC 4443).
+/// ICMP message types (RFC 792, RFC 4443). `ECHO_REPLY` has the ICMPv4 type and then the ICMPv6 type.
 const ECHO_REPLY: [u8; 2] = [0, 129];
 const TIMESTAMP: u8 = 13;
 const TIMESTAMP_REPLY: u8 = 14;
-/// The three times of a timestamp message.
+/// The three timestamp fields of an ICMP timestamp message, all zero.
 const TIMES: [u8; 12] = [0; 12];
-/// Types of SCTP chunks (RFC 9260, section 3.2).
+/// SCTP chunk types (RFC 9260, section 3.2).
 const INIT: u8 = 1;
 const INIT_ACK: u8 = 2;
-/// The common header, and a chunk of either type without parameters (RFC 9260, sections 3.1, 3.3.2 and 3.3.3).
+/// The length of an SCTP packet: the common header, and an INIT or INIT ACK chunk without parameters (RFC 9260, sections 3.1,
+/// 3.3.2 and 3.3.3).
 const SCTP: usize = 12 + 20;
 
-/// An echo request; the kernel itself fills in the checksum of ICMPv6 (RFC 3542, section 3.1).
+/// Returns an ICMP echo request. For ICMPv6, the kernel fills in the checksum (RFC 3542, section 3.1).
 pub(super) fn echo_request(family: Family, id: u16) -> Vec<u8> {
     let echo = IcmpEchoHeader { id, seq: 1 };
     match family {
@@ -24,44 +26,45 @@ pub(super) fn echo_request(family: Family, id: u16) -> Vec<u8> {
     }
 }
 
-/// Whether this is the answer to the echo request of this identifier.
+/// Returns true if `message` is an echo reply with this identifier.
 pub(super) fn is_echo_reply(family: Family, message: &[u8], id: u16) -> bool {
     let [high, low] = id.to_be_bytes();
     let kind = ECHO_REPLY[usize::from(family == Family::Ipv6)];
     matches!(message, [found, 0, _, _, a, b, ..] if *found == kind && [*a, *b] == [high, low])
 }
 
-/// A message of ICMP that asks for an answer, by its type and code. That of IPv4: nobody answers others of ICMPv6.
+/// Returns an ICMPv4 request with this type and code. There is no ICMPv6 variant, because echo is the only ICMPv6 request that
+/// gets a reply.
 pub(super) fn icmp_request(kind: u8, code: u8, id: u16) -> Vec<u8> {
     let [high, low] = id.to_be_bytes();
     let request = Icmpv4Type::Unknown { type_u8: kind, code_u8: code, bytes5to8: [high, low, 0, 1] };
     [Icmpv4Header::with_checksum(request, &TIMES).to_bytes().to_vec(), TIMES.to_vec()].concat()
 }
 
-/// Whether this is the answer to such a message.
+/// Returns true if `message` is the reply to the ICMPv4 request of type `kind` with this identifier.
 pub(super) fn is_icmp_reply(kind: u8, message: &[u8], id: u16) -> bool {
     let reply = if kind == TIMESTAMP { TIMESTAMP_REPLY } else { ECHO_REPLY[0] };
     matches!(message, [found, _, _, _, a, b, ..] if *found == reply && [*a, *b] == id.to_be_bytes())
 }
 
-/// The message that opens an SCTP association.
+/// Returns the SCTP INIT packet that opens an association between these ports.
 pub(super) fn init(from: u16, to: u16) -> Vec<u8> {
     sctp(from, to, 0, INIT)
 }
 
-/// The answer to such a message; None to anything else.
+/// Returns the INIT ACK that answers an SCTP INIT packet, or `None` for any other packet.
 pub(super) fn init_ack(message: &[u8]) -> Option<Vec<u8>> {
     let (from, to, kind) = head(message)?;
     let tag = u32::from_be_bytes(message.get(16..20)?.try_into().ok()?);
     (kind == INIT).then(|| sctp(to, from, tag, INIT_ACK))
 }
 
-/// Whether this is the answer to the message that opens an association between these ports.
+/// Returns true if `message` is the INIT ACK for an INIT that was sent from port `from` to port `to`.
 pub(super) fn is_init_ack(message: &[u8], from: u16, to: u16) -> bool {
     head(message) == Some((to, from, INIT_ACK))
 }
 
-/// What a raw socket has received: that of IPv4 tells the IP header as well (raw(7)).
+/// Returns the IP payload of a packet from a raw socket. IPv4 raw sockets include the IP header, but IPv6 ones do not (raw(7)).
 pub(super) fn payload(is_ipv4: bool, packet: &[u8]) -> &[u8] {
     match packet.first() {
         Some(first) if is_ipv4 => packet.get(usize::from(first & 0x0f) * 4..).unwrap_or_default(),
@@ -87,8 +90,8 @@ fn sctp(from: u16, to: u16, tag: u32, kind: u8) -> Vec<u8> {
     message
 }
 
-/// RFC 9260, appendix A. Connection tracking drops what has another sum (net/netfilter/nf_conntrack_proto_sctp.c,
-/// `sctp_error`).
+/// Computes the SCTP checksum (RFC 9260, appendix A). Conntrack drops packets with a wrong checksum
+/// (net/netfilter/nf_conntrack_proto_sctp.c, `sctp_error`).
 fn crc32c(bytes: &[u8]) -> u32 {
     const POLYNOMIAL: u32 = 0x82f6_3b78;
     let shift = |sum: u32| (sum >> 1) ^ (POLYNOMIAL & (sum & 1).wrapping_neg());
@@ -97,7 +100,7 @@ fn crc32c(bytes: &[u8]) -> u32 {
 
 #[test]
 fn the_sum_is_that_of_the_standard() {
-    // RFC 3720, appendix B.4.
+    // Test vectors from RFC 3720, appendix B.4.
     assert_eq!(crc32c(&[0; 32]), 0x8a91_36aa);
     assert_eq!(crc32c(&[0xff; 32]), 0x62a8_ab43);
 }

@@ -1,4 +1,4 @@
-//! Who reaches whom: many questions at once, each by a socket of its own.
+//! Runs many reachability checks concurrently, each with its own socket.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -21,62 +21,62 @@ use tartan_oracle::cases::Probe;
 use super::Place;
 use super::messages::{echo_request, icmp_request, init, is_echo_reply, is_icmp_reply, is_init_ack, payload};
 
-/// How long is waited for what must not come.
+/// The timeout of the first round. A probe that is expected to be denied passes if it gets no reply within this time.
 const SHORT: Duration = Duration::from_millis(300);
-/// How long what must come may take when it is asked for again: its packets may have been lost in the crowd.
+/// The timeout when retrying probes that are expected to succeed. Their packets may have been lost in the first round's burst.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// How many sockets are told of at once.
+/// Maximum number of events returned by one `epoll_wait`.
 const EVENTS: usize = 256;
-/// What questions of protocols without sockets are told apart by, which is also the port that SCTP asks from: some of those
-/// that the kernel takes for other protocols.
+/// The identifiers that distinguish probes on raw sockets. SCTP probes also use the identifier as their source port, so the
+/// range lies within the kernel's ephemeral ports.
 const IDS: std::ops::Range<u16> = 32_768..60_000;
 
-/// Whether something is reached.
+/// A reachability check from one place to another, with its expected result.
 pub struct Question<'a> {
     pub from: &'a Place,
     pub to: &'a Place,
     pub family: Family,
     pub probe: Probe,
-    /// What has to come of it.
+    /// True if the probe is expected to get a reply.
     pub expected: bool,
-    /// What the answer is told with.
+    /// The context for failure messages, such as the scenario's name and line.
     pub about: String,
 }
 
-/// A question, and the port that it is asked from if that matters.
+/// A reachability check with an optional fixed source port.
 #[derive(Clone, Copy)]
 pub struct Call<'a> {
     pub question: &'a Question<'a>,
     pub port: Option<u16>,
 }
 
-/// A question that is being asked.
+/// A probe that has been sent and is waiting for a reply.
 struct Asked {
     socket: OwnedFd,
-    /// What tells it from others of a protocol without connections.
+    /// The ICMP identifier or SCTP source port that distinguishes this probe's reply on a raw socket.
     id: u16,
 }
 
-/// Asks all of them from any port, and tells which were not answered as expected. Who reaches whom when it should is asked
-/// twice at most.
+/// Runs all checks from arbitrary source ports, and returns a message for each unexpected result. A probe that should succeed
+/// is retried once.
 pub fn wrong(questions: &[Question<'_>]) -> Vec<String> {
     wrong_calls(&questions.iter().map(|question| Call { question, port: None }).collect::<Vec<_>>())
 }
 
-/// The same for questions that may be asked from certain ports.
+/// Runs checks like [`wrong`], but each may have a fixed source port.
 pub fn wrong_calls(calls: &[Call<'_>]) -> Vec<String> {
     let mut open = calls.to_vec();
     let mut wrong = Vec::new();
     for patience in [SHORT, PATIENCE] {
         let answered = ask(&open, patience);
-        let tell = |call: Call<'_>| format!("{call} passes and should not");
+        let tell = |call: Call<'_>| format!("{call} is allowed but should be denied");
         let (heard, silent): (Vec<_>, Vec<_>) =
             open.into_iter().zip(answered).partition(|(_, answered)| *answered);
         let heard = heard.into_iter().map(|(call, _)| call);
         wrong.extend(heard.filter(|call| !call.question.expected).map(tell));
         open = silent.into_iter().map(|(call, _)| call).filter(|call| call.question.expected).collect();
     }
-    wrong.extend(open.iter().map(|call| format!("{call} does not pass and should")));
+    wrong.extend(open.iter().map(|call| format!("{call} is denied but should be allowed")));
     wrong
 }
 
@@ -99,7 +99,7 @@ impl std::fmt::Display for Call<'_> {
     }
 }
 
-/// Which of them are answered in time. What should not be is waited for all the while.
+/// Sends all probes, and returns for each whether it got a reply in time. If any is denied, this takes the whole timeout.
 fn ask(calls: &[Call<'_>], patience: Duration) -> Vec<bool> {
     let mut asked = open(calls);
     let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC).expect("an epoll");
@@ -118,11 +118,11 @@ fn ask(calls: &[Call<'_>], patience: Duration) -> Vec<bool> {
             break;
         }
         let timeout = EpollTimeout::try_from(left).expect("a short time");
-        // An interrupted wait looks once too often.
+        // Treat an interrupted wait as zero events, and wait again.
         let count = epoll.wait(&mut events, timeout).unwrap_or_default();
         for at in events[..count].iter().map(|event| event.data() as usize) {
             if asked[at].as_ref().is_some_and(|asked| calls[at].is_answered(asked)) {
-                // Closing a socket takes it out of the loop as well.
+                // Closing the socket also removes it from the epoll set.
                 (answered[at], asked[at]) = (true, None);
             }
         }
@@ -130,7 +130,8 @@ fn ask(calls: &[Call<'_>], patience: Duration) -> Vec<bool> {
     answered
 }
 
-/// A socket for each of them, made where it is asked; none where the kernel there knows no way.
+/// Opens a socket and sends the probe for each call, in its source's network namespace. An entry is `None` if the kernel
+/// refused to send.
 fn open(calls: &[Call<'_>]) -> Vec<Option<Asked>> {
     let mut by_place = BTreeMap::<&str, Vec<usize>>::new();
     for (at, call) in calls.iter().enumerate() {
@@ -140,7 +141,7 @@ fn open(calls: &[Call<'_>]) -> Vec<Option<Asked>> {
     for all in by_place.values() {
         let of_place = || all.iter().map(|at| (*at, calls[*at].put())).collect::<Vec<_>>();
         let netns = calls[all[0]].question.from.netns.as_fd();
-        for (at, put) in netns::run_in(netns, of_place).expect("to enter") {
+        for (at, put) in netns::run_in(netns, of_place).expect("to enter the namespace") {
             asked[at] = put;
         }
     }
@@ -152,7 +153,7 @@ impl Call<'_> {
         matches!(self.question.probe, Probe::Port(Protocol::Tcp, _))
     }
 
-    /// Asks, in the calling thread's namespace.
+    /// Opens a socket in the calling thread's network namespace, and sends the probe. Returns `None` if sending fails.
     fn put(&self) -> Option<Asked> {
         static NEXT: AtomicU16 = AtomicU16::new(0);
         let Question { to, family, probe, .. } = *self.question;
@@ -188,12 +189,12 @@ impl Call<'_> {
         Some(Asked { socket, id })
     }
 
-    /// Takes the port that it has to be asked from, if there is one. Several may call different servers from it, and it is
-    /// free again when they are done.
+    /// Binds the socket to the fixed source port, if there is one. The socket options let probes to different servers share the
+    /// port, and free it as soon as they close.
     fn call_from(&self, socket: &OwnedFd) {
         let Some(port) = self.port else { return };
         let at_once = libc::linger { l_onoff: 1, l_linger: 0 };
-        setsockopt(socket, sockopt::Linger, &at_once).expect("to say how it closes");
+        setsockopt(socket, sockopt::Linger, &at_once).expect("to set SO_LINGER");
         setsockopt(socket, sockopt::ReuseAddr, &true).expect("to share the port");
         let any: IpAddr = match self.question.family {
             Family::Ipv4 => [0u8; 4].into(),
@@ -203,7 +204,7 @@ impl Call<'_> {
         bound.unwrap_or_else(|error| panic!("{self}: {error}"));
     }
 
-    /// Whether what has come is the answer.
+    /// Returns true if the TCP connection is established, or the received packet is the reply to this probe.
     fn is_answered(&self, asked: &Asked) -> bool {
         if self.is_tcp() {
             return match getsockopt(&asked.socket, sockopt::SocketError).expect("a socket") {

@@ -1,4 +1,4 @@
-//! A cluster moves from flannel to Tartan node by node, as `docs/guides/moving-from-flannel.md` says.
+//! Tests of migrating a cluster from flannel to Tartan node by node, following `docs/guides/moving-from-flannel.md`.
 
 mod node;
 
@@ -24,7 +24,7 @@ fn pods_of_flannel_and_of_tartan_reach_each_other_while_nodes_move_over() {
         let mut left = Vec::from([2, 3].map(|number| FlannelNode::start(agents, number)));
         wait_until_all_talk(&moved, &left);
         while let Some(node) = left.pop() {
-            // Pods of the other nodes lose nothing meanwhile.
+            // Pods on the other nodes must not lose packets while this node migrates.
             let others = left.iter().map(FlannelNode::pod).chain(moved[1..].iter().cloned());
             let probe = |(_, address): Pod| Probe::start(&moved[0].0, address, Duration::from_millis(10));
             let probes: Vec<Probe> = others.map(probe).collect();
@@ -69,14 +69,14 @@ fn add_pod(agents: &Agents, node: &str) -> Pod {
     (netns(agents, &name), address)
 }
 
-/// The guide's steps for one node.
+/// Migrates one node from flannel to Tartan with the steps of the guide.
 fn move_over(agents: &Agents, node: &FlannelNode<'_>) {
     let name = node.name().parse().unwrap();
-    // It is drained.
+    // Simulate draining the node by removing its pod.
     node.run("ip link delete pod");
     run(&mut agents.control().kubectl(&["label", "node", &node.name(), "tartan.dev/agent-"])).unwrap();
     agents.adopt(&name, node.number.into()).unwrap();
-    wait_until("the agent says what is in its way", CATCH_UP, || {
+    wait_until("the agent reports the conflicting VXLAN device", CATCH_UP, || {
         let status = agent::status(agents.name(), &name);
         status.is_ok_and(|status| status.reasons.iter().any(|reason| reason.contains("another VXLAN device")))
     });
@@ -84,11 +84,12 @@ fn move_over(agents: &Agents, node: &FlannelNode<'_>) {
     agent::wait_until_healthy(agents.name(), &name, 1, CATCH_UP, &|| Ok(())).unwrap();
 }
 
-/// Waits until each pod reaches each, while flanneld follows the Nodes wherever it still runs.
+/// Waits until every pod reaches every other pod. Meanwhile it simulates flanneld's route updates on the nodes that still run
+/// flannel.
 #[track_caller]
 fn wait_until_all_talk(moved: &[Pod], left: &[FlannelNode<'_>]) {
     let pods: Vec<Pod> = left.iter().map(FlannelNode::pod).chain(moved.iter().cloned()).collect();
-    wait_until(&format!("pods talk with {} nodes of flannel left", left.len()), CATCH_UP, || {
+    wait_until(&format!("all pods reach each other with {} flannel nodes left", left.len()), CATCH_UP, || {
         left.iter().for_each(FlannelNode::follow_nodes);
         pods.iter().all(|(from, own)| pods.iter().all(|(_, to)| own == to || answers(from, *to)))
     });

@@ -1,4 +1,5 @@
-//! A node as flanneld leaves it (https://github.com/flannel-io/flannel, `pkg/subnet/kube` and `pkg/backend/vxlan`), with one pod.
+//! A simulated flannel node with one pod. It is configured as flanneld would configure it
+//! (https://github.com/flannel-io/flannel, `pkg/subnet/kube` and `pkg/backend/vxlan`).
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsFd;
@@ -16,13 +17,13 @@ use crate::stage::netns;
 /// The prefix of flannel's annotations.
 const PREFIX: &str = "flannel.alpha.coreos.com";
 
-/// The node `nNUMBER`, with the range `10.244.NUMBER.0/24`.
+/// A simulated flannel node named `n<number>`, with the pod CIDR `10.244.<number>.0/24`.
 pub(super) struct FlannelNode<'a> {
     agents: &'a Agents,
     pub(super) number: u8,
 }
 
-/// Another node, as flanneld reads it.
+/// The data that flanneld reads from another node's Node object.
 struct Peer {
     range: String,
     mac: String,
@@ -30,7 +31,7 @@ struct Peer {
 }
 
 impl<'a> FlannelNode<'a> {
-    /// Plugs the node into the wire, gives it flannel's devices and a pod, and writes its Node.
+    /// Connects the node to the lab's underlay network, creates flannel's devices and one pod, and writes the Node object.
     pub(super) fn start(agents: &'a Agents, number: u8) -> FlannelNode<'a> {
         let (node, layout) = (FlannelNode { agents, number }, Layout::plain(Family::Ipv4));
         wire::plug(agents.name(), &node.name(), number.into(), layout).unwrap();
@@ -54,7 +55,7 @@ impl<'a> FlannelNode<'a> {
         format!("n{}", self.number)
     }
 
-    /// The network namespace of its pod, and the pod's address.
+    /// Returns the network namespace and the address of the node's pod.
     pub(super) fn pod(&self) -> (PathBuf, IpAddr) {
         (netns(self.agents, self.pod_name().name.as_str()), Ipv4Addr::new(10, 244, self.number, 200).into())
     }
@@ -65,7 +66,7 @@ impl<'a> FlannelNode<'a> {
         run(Command::new("ip").args(["netns", "exec", &place, "sh", "-euc", script])).unwrap();
     }
 
-    /// Does what flanneld does for each other Node with its annotations: a neighbor, a forwarding entry and a route.
+    /// Simulates flanneld: adds a neighbor entry, an FDB entry and a route for every other Node that has flannel's annotations.
     pub(super) fn follow_nodes(&self) {
         let list = run(&mut self.agents.control().kubectl(&["get", "nodes", "--output=json"])).unwrap();
         let list: Value = serde_json::from_str(&list).unwrap();
@@ -101,7 +102,7 @@ impl<'a> FlannelNode<'a> {
         std::thread::spawn(|| responder.serve());
     }
 
-    /// Its Node, with the label that keeps Tartan's agent off.
+    /// Returns the Node object, with flannel's annotations and the label that keeps Tartan's agent off the node.
     fn object(&self, mac: &str, address: IpAddr) -> Value {
         let annotation = |name: &str| format!("{PREFIX}/{name}");
         let range = format!("10.244.{}.0/24", self.number);

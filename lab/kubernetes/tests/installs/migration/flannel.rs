@@ -1,4 +1,5 @@
-//! A stand-in for flannel's manifest. Only the reference plugins `bridge`, `host-local` and `portmap` are real.
+//! A manifest that simulates flannel with shell scripts. Only the reference CNI plugins `bridge`, `host-local` and `portmap`
+//! are real.
 
 use serde_json::{Value, json};
 use tartan_kubernetes::PLAIN;
@@ -8,7 +9,7 @@ for name in bridge host-local portmap loopback; do cp /usr/lib/cni/$name new; mv
 printenv PLUGIN >new; chmod +x new; mv new flannel
 printenv CONFLIST >/etc/cni/net.d/new; mv /etc/cni/net.d/new /etc/cni/net.d/10-flannel.conflist"#;
 
-/// Returns the objects.
+/// Returns the ConfigMap and the DaemonSet of the simulated flannel.
 pub(super) fn manifest() -> Value {
     let conflist = json!({"name": "cbr0", "cniVersion": "0.3.1", "plugins": [
         {"type": "flannel", "delegate": {"hairpinMode": true, "isDefaultGateway": true}},

@@ -1,4 +1,4 @@
-//! A cluster moves from flannel with `kubectl tartan migrate`, under traffic.
+//! Tests migrating a cluster from flannel with `kubectl tartan migrate` while traffic flows.
 
 mod flannel;
 
@@ -17,10 +17,11 @@ use crate::common::{PATIENCE, Restore, Shared};
 
 const NODES: [&str; 3] = ["control", "n1", "n2"];
 const HOST_PORT: u16 = 8080;
-/// Shorter than TCP's first retransmission, so that a lost packet fails the probe.
+/// The probe's connect timeout. It is shorter than TCP's first retransmission timeout, so that one lost packet fails the probe.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(950);
 
-/// Returns a DaemonSet that serves one node's name with a host port, and its Service.
+/// Returns a DaemonSet and its Service. The DaemonSet runs on one node, and serves that node's name over HTTP, also on a host
+/// port.
 fn server(node: &str) -> [Value; 2] {
     let (labels, metadata) = (json!({"app": node}), json!({"name": node, "namespace": "default"}));
     let command = ["sh", "-c", &format!("echo {node} >/tmp/index.html; exec busybox httpd -f -p 80 -h /tmp")];
@@ -36,7 +37,7 @@ fn server(node: &str) -> [Value; 2] {
     ]
 }
 
-/// Returns the ways to a node's server: its address, its Service, and its host port.
+/// Returns the three addresses of a node's server: its pod IP, its cluster IP, and its host port.
 fn targets(cluster: &Shared, node: &str) -> Option<[SocketAddr; 3]> {
     let pod = &cluster.json(&["get", "pods", "--selector", &format!("app={node}")])["items"][0]["status"];
     let service = cluster.json(&["get", "service", node]);
@@ -74,7 +75,7 @@ fn wait_until_all_answer(cluster: &Shared) {
     }
 }
 
-/// Moves a node while a pod on one of the other nodes probes the server on the third.
+/// Migrates a node while a pod on a second node probes the server on the third. Asserts that no probe is lost.
 #[track_caller]
 fn migrate(cluster: &Shared, node: &str, flags: &[&str]) {
     let from = if node == "n1" { "n2" } else { "n1" };
@@ -140,7 +141,7 @@ fn nodes_move_from_flannel_and_back_without_losing_a_probe() {
     assert!(refusal(&["n1"]).contains("does not fit flannel in: vxlan"));
     cluster.apply(&cluster.manifest(&[]).unwrap()).unwrap();
 
-    // A disruption budget stops the first attempt in the middle.
+    // A PodDisruptionBudget blocks the drain, so the first migration attempt stops halfway.
     cluster.ok(&[
         "create",
         "deployment",
@@ -192,7 +193,8 @@ fn nodes_move_from_flannel_and_back_without_losing_a_probe() {
     assert_eq!(cluster.network(), network);
 }
 
-/// Changes the preset to `canal`. Pods from before and after reach each other, and no packet is lost.
+/// Changes the preset to `canal`, and checks that no packet is lost and that pods created before and after the change reach
+/// each other.
 fn turn_on_policy(cluster: &Shared) {
     let pods = cluster.namespace("canal");
     let old = pods.pods(&["one@n1", "two@n2"]);

@@ -1,4 +1,4 @@
-//! Decides which observations are the same, and which differences the guide lists.
+//! Compares the behavior of Tartan and kube-proxy, and checks that the Services guide lists every difference.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use super::observe::{Frontend, Observation, Question, in_parallel};
 
 const GUIDE: &str = include_str!("../../../../../docs/guides/services.md");
 
-/// Returns the guide's name for a deliberate difference.
+/// Returns the name under which the guide lists this difference, or `None` if the difference is not intended.
 fn deliberate(
     mode: ProxyMode,
     question: &Question<'_>,
@@ -62,14 +62,15 @@ fn deliberate(
 }
 
 pub(super) struct Report {
-    /// The number of equal observations, by the kind of frontend and of answer.
+    /// The number of observations that were equal, by frontend type and outcome.
     equal: BTreeMap<(Frontend, &'static str), usize>,
     accepted: BTreeMap<&'static str, usize>,
     unexpected: Vec<String>,
 }
 
 impl Report {
-    /// Compares the observations. Tartan must still serve the cluster, because its differing ones are repeated.
+    /// Compares kube-proxy's observations (`expected`) with Tartan's (`found`). Tartan must still be serving the Services,
+    /// because some connections that differ are retried.
     pub(super) fn new(
         mode: ProxyMode,
         questions: &[Question<'_>],
@@ -82,7 +83,8 @@ impl Report {
             });
             &expected[first(own.case.name.trim_end_matches("-sticky")) + index - first(&own.case.name)]
         };
-        // With session affinity, each proxy chooses one of the endpoints that the same Service has without it.
+        // With session affinity the proxies may choose different endpoints. Accept any single endpoint that the same Service
+        // uses without affinity.
         let is_same = |index: usize, ours: &Observation| {
             *ours == expected[index]
                 || questions[index].case.is_sticky() && ours.len() == 1 && ours.is_subset(of_twin(index))
@@ -90,7 +92,7 @@ impl Report {
         let explain =
             |index: usize, ours: &Observation| deliberate(mode, &questions[index], &expected[index], ours);
         let check = |(index, ours): &(usize, Observation)| {
-            // A busy machine can cause a timeout.
+            // Retry an unexplained timeout, because a busy machine can cause it.
             let is_doubtful =
                 ours.contains(&Answer::Silent) && !is_same(*index, ours) && explain(*index, ours).is_none();
             if is_doubtful { questions[*index].ask(TIMEOUT) } else { ours.clone() }

@@ -6,7 +6,7 @@ use tartan_scenarios::Chance;
 
 pub(super) const NAMESPACE: &str = "differential";
 const SERVICES_PER_SEED: u16 = 8;
-/// Ready, serving and terminating. Kubernetes treats a missing `ready` as true.
+/// The endpoint conditions to choose from, as `[ready, serving, terminating]`. Kubernetes treats a missing `ready` as true.
 const CONDITIONS: [[Option<bool>; 3]; 7] = [
     [Some(true), Some(true), Some(false)],
     [Some(true), Some(true), Some(false)],
@@ -17,11 +17,12 @@ const CONDITIONS: [[Option<bool>; 3]; 7] = [
     [Some(false), Some(false), Some(false)],
 ];
 
-/// A Service with its slices.
+/// A generated Service and its EndpointSlices.
 #[derive(Clone)]
 pub(super) struct Case {
     pub(super) name: String,
-    /// Selects the questions. A Service with session affinity has the same number as its twin without.
+    /// The seed that selects which connections are tested. A Service with session affinity has the same number as its copy
+    /// without affinity.
     pub(super) number: u16,
     pub(super) labels: Value,
     pub(super) spec: Value,
@@ -133,7 +134,7 @@ impl Generator<'_> {
         Case { name, number, labels, spec, slices, ingress }
     }
 
-    /// Spreads the pods over two slices, whose ports may differ.
+    /// Distributes the pods randomly over two EndpointSlices, whose ports may differ.
     fn slices(&mut self, family: &str, ports: &[(&str, &str, u16)], hints: &str) -> [Value; 2] {
         let mut endpoints = [Vec::new(), Vec::new()];
         let usual = self.pick(&[None, None, Some(CONDITIONS[0]), Some(CONDITIONS[4])]);

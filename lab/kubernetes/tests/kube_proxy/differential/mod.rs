@@ -17,9 +17,10 @@ use generate::{Case, NAMESPACE};
 use observe::{Place, Question, observe};
 
 const PODS: [&str; 6] = ["a1@n1", "b1@n1", "a2@n2", "b2@n2", "client1@n1", "client2@n2"];
-/// The zone of each node. One of them has no endpoints.
+/// The zone of each node. The node `control` has no endpoints.
 const ZONES: [(&str, &str); 3] = [("control", "north"), ("n1", "north"), ("n2", "south")];
-/// Clients outside reach cluster IPs and LoadBalancer addresses through `n1`, and external IPs through `n2`.
+/// The routes of the client outside the cluster. It reaches cluster IPs and LoadBalancer addresses through `n1`, and external
+/// IPs through `n2`.
 const ROUTES: [&str; 6] = [
     "10.96.0.0/16 via 172.30.0.2",
     "fd00:10:96::/112 via fd00:30::2",
@@ -28,7 +29,8 @@ const ROUTES: [&str; 6] = [
     "198.19.0.0/16 via 172.30.0.3",
     "2001:db8:19::/64 via fd00:30::3",
 ];
-/// The kernel limits the rate of ICMP errors, which would turn refusals into timeouts.
+/// The sysctls that the test sets to 0 to disable the rate limit on ICMP errors. The limit would turn rejected connections into
+/// timeouts.
 const UNLIMITED_ICMP: [&str; 2] = ["ipv4/icmp_ratemask", "ipv6/icmp/ratemask"];
 
 #[test]
@@ -97,7 +99,7 @@ fn compare(cluster: &Shared, seeds: u16) {
 
     let expected = observe(&questions);
     traffic.assert_unbroken(|| take_over(cluster));
-    // A client that reuses a UDP port would follow the conntrack entry with kube-proxy's choice.
+    // Flush UDP conntrack entries. Otherwise a client that reuses a source port would reach the endpoint that kube-proxy chose.
     for (node, family) in cluster.all_nodes().iter().flat_map(|node| [(node, "ipv4"), (node, "ipv6")]) {
         let script = format!("conntrack -D -f {family} -p udp >/dev/null 2>&1 || [ $? = 1 ]");
         run(Command::new("nsenter")
@@ -131,7 +133,7 @@ fn places(cluster: &Shared, pods: &[RunningPod]) -> Vec<Place> {
         .collect()
 }
 
-/// Creates the objects, waits until kube-proxy has them, and returns the Services as they are stored.
+/// Creates the objects, waits until kube-proxy has programmed them, and returns the Services as the API server stored them.
 fn create(cluster: &Shared, cases: &[Case], pod: &RunningPod) -> BTreeMap<String, Value> {
     let send = |words: &[&str], items: Vec<Value>| {
         let list = json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string();
@@ -149,7 +151,7 @@ fn create(cluster: &Shared, cases: &[Case], pod: &RunningPod) -> BTreeMap<String
         with_status.push(service.clone());
     }
     send(&["replace", "--subresource=status"], with_status);
-    // A watch delivers changes in order, so this Service works last.
+    // A watch delivers changes in order, so once this last Service works, all the others are programmed too.
     let spec = json!({"ipFamilyPolicy": "RequireDualStack", "selector": {"app": pod.name.name}, "ports": [{"port": 80}]});
     send(
         &["create"],

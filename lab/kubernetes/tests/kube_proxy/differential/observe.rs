@@ -18,8 +18,8 @@ use super::generate::Case;
 
 const QUESTIONS_PER_SERVICE: usize = 24;
 const THREADS: usize = 96;
-/// The timeout in the first round. It includes one retransmission, because TCP ignores an ICMP error that arrives while `connect`
-/// still runs (net/ipv4/tcp_ipv4.c, `tcp_v4_err`). A difference is checked again with a longer timeout.
+/// The timeout in the first round. It allows for one retransmission, because TCP ignores an ICMP error that arrives while
+/// `connect` is still running (net/ipv4/tcp_ipv4.c, `tcp_v4_err`). Differences are checked again with a longer timeout.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(1400);
 
 #[derive(Clone)]
@@ -32,9 +32,9 @@ pub(super) struct Place {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Frontend {
     ClusterIp,
-    /// A port of the cluster IP that the Service does not have.
+    /// A cluster IP with a port that the Service does not define.
     OtherPort,
-    /// An address in the range of cluster IPs that no Service has.
+    /// An address in the Service CIDR that is not assigned to any Service.
     Unused,
     NodePort,
     Loopback,
@@ -61,7 +61,8 @@ impl fmt::Display for Question<'_> {
     }
 }
 
-/// Returns a sample of the ways to a Service. `nodes` has the addresses of all nodes.
+/// Returns a random sample of connections to a Service, from various clients to various frontends. `nodes` has the addresses of
+/// all nodes.
 pub(super) fn questions<'a>(
     case: &'a Case,
     stored: &Value,
@@ -108,25 +109,28 @@ pub(super) fn questions<'a>(
 }
 
 impl Question<'_> {
-    /// Connects until one more answer than those seen would have appeared with a probability of 1 - 10^-7.
+    /// Connects repeatedly and returns the distinct answers. Stops when the probability of having missed an answer is below
+    /// 10^-7.
     pub(super) fn ask(&self, timeout: Duration) -> Observation {
         inside(&self.from.netns, || {
             if self.frontend == Frontend::HealthCheck {
                 return [self.check_health()].into();
             }
-            // The first connections of a client can race for its affinity.
+            // Discard the first connection, because concurrent first connections of a client can race to set its affinity.
             if self.case.is_sticky() {
                 call(self.protocol, self.target, timeout / 4);
             }
             let (mut seen, mut repeats) = (Observation::new(), 0);
-            // Several of the four endpoints can refuse.
+            // A refusal can come from several of the four endpoints, so after one, repeat as often as for three distinct
+            // answers.
             while repeats < 8 + 16 * if seen.contains(&Answer::Refused) { 3 } else { seen.len() } {
                 let start = Instant::now();
                 let mut answer = call(self.protocol, self.target, timeout);
                 if answer == Answer::Silent && (self.protocol == Protocol::Udp || !seen.is_empty()) {
                     answer = call(self.protocol, self.target, timeout);
                 }
-                // Only a rule refuses TCP by ICMP, and it does so for every connection.
+                // A slow TCP refusal is an ICMP error from a reject rule. That rule applies to every connection, so there is no
+                // need to repeat.
                 let is_slow_refusal =
                     seen.is_empty() && answer == Answer::Refused && start.elapsed() >= Duration::from_secs(1);
                 repeats = if seen.insert(answer) { 0 } else { repeats + 1 };
@@ -138,7 +142,8 @@ impl Question<'_> {
         })
     }
 
-    /// Returns the status and the number of local endpoints in the place of a pod's name.
+    /// Queries the health check node port. In the answer, the `pod` field holds the HTTP status, the number of local endpoints
+    /// and the Service's name.
     fn check_health(&self) -> Answer {
         match get(self.target, "/healthz") {
             Ok((status, body)) => {

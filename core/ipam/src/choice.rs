@@ -1,4 +1,4 @@
-//! Which block a node should try to claim.
+//! Selection of the address block that a node tries to claim.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use tartan_model::{Cidr, NodeName, Pool};
 
 use crate::BlockAddresses;
 
-/// A block that is reserved for a node and shares no address with a `taken` range.
+/// Returns a block that is reserved for the node and does not overlap any `taken` range.
 pub fn reserved_block<'a>(
     pool: &Pool,
     node: &NodeName,
@@ -16,17 +16,19 @@ pub fn reserved_block<'a>(
     own.find(|block| !taken.clone().any(|range| range.overlaps(block)))
 }
 
-/// The block of the pool that a node should try to claim: the lowest that shares no address with a `taken` range, is
-/// reserved for nobody, and lies within the pool's bounds. What is reserved for the node itself is told by
+/// Returns the block that a node should try to claim. On the first attempt, this is the lowest free block: one that overlaps no
+/// `taken` range, is not reserved, and is within the pool's bounds. For blocks reserved for the node itself, use
 /// [`reserved_block`].
 ///
-/// After each lost race a node looks about twice as far: of the first 1, 3, 7, 15 and so on free blocks, or of all if
-/// there are fewer, it takes the one that its seed points at, so even hundreds of nodes that start at once soon part
-/// ways. Taken ranges may be of any size, as they are after a change of the block size. None when no block is free.
-/// Takes time in the number of taken ranges, never in that of blocks.
+/// `attempt` counts the races for a block that the node has lost. Each one about doubles the number of candidates (the first 1,
+/// 3, 7, 15, ... free blocks, or all if there are fewer), and `seed` picks one. Thus even hundreds of nodes that start together
+/// soon choose different blocks.
+///
+/// Taken ranges may have any size, which happens after the block size changes. Returns `None` if no block is free. The running
+/// time depends on the number of taken ranges, not on the number of blocks.
 pub fn choose_block(pool: &Pool, taken: &BTreeSet<Cidr>, seed: u64, attempt: u32) -> Option<Cidr> {
     let gaps = unreserved_blocks(pool, taken.iter());
-    // At most the blocks of a pool, of which Pool allows 2^126.
+    // Cannot overflow: `Pool` allows at most 2^126 blocks.
     let free: u128 = gaps.iter().map(|gap| gap.blocks).sum();
     let choices = 2u128.checked_pow(attempt.saturating_add(1)).map_or(free, |double| free.min(double - 1));
     let mut skip = u128::from(seed).checked_rem(choices)?;
@@ -39,8 +41,8 @@ pub fn choose_block(pool: &Pool, taken: &BTreeSet<Cidr>, seed: u64, attempt: u32
     None
 }
 
-/// The blocks of a pool of which pods could have no address, as all are in these ranges, which share nothing. Blocks that are
-/// in one range are named by it.
+/// Returns the blocks of the pool in which all pod addresses are in the `reserved` ranges, which must not overlap. If one range
+/// covers several blocks, that range is returned instead of the blocks.
 pub fn useless_blocks(pool: &Pool, reserved: &[Cidr]) -> BTreeSet<Cidr> {
     let mut by_block: BTreeMap<Cidr, Vec<Cidr>> = BTreeMap::new();
     for range in reserved.iter().filter(|range| range.overlaps(&pool.cidr())) {
@@ -52,12 +54,12 @@ pub fn useless_blocks(pool: &Pool, reserved: &[Cidr]) -> BTreeSet<Cidr> {
     by_block.into_keys().collect()
 }
 
-/// How many blocks a pool has for any node, and how many of them are taken.
+/// The number of blocks in a pool, and how many of them are taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BlockCount {
-    /// All within the pool's bounds.
+    /// Number of blocks within the pool's bounds.
     pub blocks: u128,
-    /// Those that share an address with a taken range.
+    /// Number of those blocks that overlap a taken range.
     pub held: u128,
 }
 
@@ -69,8 +71,8 @@ pub fn count_blocks(pool: &Pool, taken: &BTreeSet<Cidr>) -> BlockCount {
     BlockCount { blocks, held: blocks - free }
 }
 
-/// How many blocks of a pool share no address with a `taken` range and are reserved for nobody: those that [`choose_block`] has to
-/// choose from.
+/// Returns the number of blocks that overlap no `taken` range and are not reserved. [`choose_block`] chooses among these
+/// blocks.
 pub fn count_free_blocks<'a>(pool: &'a Pool, taken: impl Iterator<Item = &'a Cidr>) -> u128 {
     unreserved_blocks(pool, taken).iter().map(|gap| gap.blocks).sum()
 }
@@ -79,13 +81,13 @@ fn unreserved_blocks<'a>(pool: &'a Pool, taken: impl Iterator<Item = &'a Cidr>) 
     free_blocks(pool, taken.chain(pool.reservations().map(|(block, _)| block)))
 }
 
-/// Free blocks that follow each other, at least one; counted in blocks from the pool's beginning.
+/// A non-empty run of consecutive free blocks. `first` is a block index, counted from the start of the pool.
 struct Gap {
     first: u128,
     blocks: u128,
 }
 
-/// The blocks within the pool's bounds that share no address with these ranges; none of a closed pool.
+/// Returns the runs of blocks within the pool's bounds that overlap no `taken` range. A closed pool has no free blocks.
 fn free_blocks<'a>(pool: &Pool, taken: impl Iterator<Item = &'a Cidr>) -> Vec<Gap> {
     let mut gaps = Vec::new();
     if pool.is_closed() {
@@ -93,7 +95,7 @@ fn free_blocks<'a>(pool: &Pool, taken: impl Iterator<Item = &'a Cidr>) -> Vec<Ga
     }
     let (mut next, last_of_all) = pool.common();
     let end = last_of_all + 1;
-    // In the order of their first blocks.
+    // The first and last block index of each taken range, sorted by the first.
     let mut touched: Vec<(u128, u128)> = taken.filter_map(|range| blocks_touched(pool, range)).collect();
     touched.sort_unstable();
     for (first, last) in touched {
@@ -109,7 +111,7 @@ fn free_blocks<'a>(pool: &Pool, taken: impl Iterator<Item = &'a Cidr>) -> Vec<Ga
     gaps
 }
 
-/// The first and the last block of the pool that share an address with a range.
+/// Returns the indexes of the first and last block of the pool that overlap `range`.
 fn blocks_touched(pool: &Pool, range: &Cidr) -> Option<(u128, u128)> {
     let whole = pool.cidr();
     if range.covers(&whole) {

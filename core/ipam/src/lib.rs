@@ -1,6 +1,6 @@
-//! Who owns which block of a pool, and which address of a block is next.
+//! IP address management: chooses the blocks of a pool for nodes, and allocates addresses within a block.
 //!
-//! Nothing here keeps time or throws dice: the only luck is a seed that the caller hands in.
+//! This crate is deterministic. It reads no clock, and its only source of randomness is a seed that the caller passes in.
 
 mod block;
 mod choice;

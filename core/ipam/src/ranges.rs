@@ -1,13 +1,13 @@
-//! A set of positions, kept as ranges: as large as its gaps are many, however far it reaches.
+//! A set of integers (positions) stored as ranges. Its memory use depends on the number of gaps, not on the number of elements.
 
 use std::collections::BTreeMap;
 
-/// Positions as disjoint ranges that never touch: first and last of each, both inside.
+/// A set of positions, stored as disjoint, non-adjacent ranges. Maps the first position of each range to the last (inclusive).
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Ranges(BTreeMap<u128, u128>);
 
 impl Ranges {
-    /// The positions from `first` to `last`, both inside; none if `first` is behind `last`.
+    /// Returns the set `first..=last`, which is empty if `first` is greater than `last`.
     pub(crate) fn from_to(first: u128, last: u128) -> Ranges {
         Ranges((first <= last).then_some((first, last)).into_iter().collect())
     }
@@ -16,13 +16,13 @@ impl Ranges {
         self.around(position).is_some()
     }
 
-    /// The lowest position that is not below `from`.
+    /// Returns the lowest position in the set that is at least `from`.
     pub(crate) fn lowest_from(&self, from: u128) -> Option<u128> {
         let next = || self.0.range(from..).next().map(|(first, _)| *first);
         if self.contains(from) { Some(from) } else { next() }
     }
 
-    /// How many positions from `first` to `last` are in, both of them too.
+    /// Returns the number of positions in the set that are within `first..=last`.
     pub(crate) fn count(&self, first: u128, last: u128) -> u128 {
         let mut count: u128 = 0;
         let mut next = self.lowest_from(first);
@@ -36,7 +36,7 @@ impl Ranges {
         count
     }
 
-    /// Takes a position out; false if it was not in.
+    /// Removes a position. Returns false if it was not in the set.
     pub(crate) fn remove(&mut self, position: u128) -> bool {
         let Some((first, last)) = self.around(position) else { return false };
         self.0.remove(&first);
@@ -49,7 +49,7 @@ impl Ranges {
         true
     }
 
-    /// Puts a position in, joining the ranges that it touches.
+    /// Inserts a position, and merges it with adjacent ranges.
     pub(crate) fn insert(&mut self, position: u128) {
         if self.contains(position) {
             return;
@@ -60,7 +60,7 @@ impl Ranges {
         self.0.insert(first, after.unwrap_or(position));
     }
 
-    /// The range that holds a position.
+    /// Returns the range that contains `position`.
     fn around(&self, position: u128) -> Option<(u128, u128)> {
         let (first, last) = self.0.range(..=position).next_back()?;
         (position <= *last).then_some((*first, *last))

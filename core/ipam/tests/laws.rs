@@ -1,4 +1,4 @@
-//! Laws of addresses and blocks, for both families alike.
+//! Property tests of address allocation and block selection, for IPv4 and IPv6.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -52,11 +52,11 @@ fn nth(block: &Cidr, index: &Index) -> IpAddr {
     block.nth(index.index(block.size() as usize) as u128).unwrap()
 }
 
-/// What the agent keeps of a block.
+/// The records of a block that the agent keeps across restarts.
 #[derive(Default)]
 struct Records {
     used: BTreeSet<IpAddr>,
-    /// Oldest first. A record stays when its address is given again.
+    /// Released addresses, oldest first. An entry stays when its address is allocated again.
     released: Vec<IpAddr>,
 }
 
@@ -67,7 +67,7 @@ impl Records {
         self.released.push(address);
     }
 
-    /// The block after a restart of the agent.
+    /// Rebuilds the block's state from the records, as the agent does after a restart.
     fn rebuilt(&self, block: Cidr) -> BlockAddresses {
         let mut addresses = BlockAddresses::new(block);
         for address in &self.used {
@@ -82,11 +82,11 @@ impl Records {
     }
 }
 
-/// What allocation has to do, said as plainly as can be: two lists of addresses.
+/// A simple reference implementation of address allocation, based on two lists.
 struct Reference {
-    /// Never given out, in order.
+    /// Addresses that were never allocated, in ascending order.
     fresh: Vec<IpAddr>,
-    /// Released, oldest first.
+    /// Released addresses, oldest first.
     released: Vec<IpAddr>,
     used: BTreeSet<IpAddr>,
 }
@@ -165,7 +165,8 @@ proptest! {
         }
     }
 
-    /// The reference does not restart: a block built anew from the records goes on as the one before.
+    /// The reference implementation never restarts, so this checks that a block rebuilt from the records behaves like the
+    /// original.
     #[test]
     fn in_order_then_longest_released_first_also_over_restarts(
         block in any_block(), ops in prop::collection::vec(any_op(), 0..120),
@@ -254,7 +255,7 @@ proptest! {
                     prop_assert_eq!(given.is_some(), room > 0);
                     prop_assert!(given.is_none_or(|given| !reserved[0].contains(given)));
                 }
-                // Whoever asks for one may have it.
+                // A reserved address can still be claimed explicitly.
                 Op::Claim(index) => { let _ = addresses.claim(nth(&block, &index)); }
                 Op::Release(index) => { addresses.release(nth(&block, &index)); }
                 Op::Restart => {}
@@ -266,7 +267,7 @@ proptest! {
     }
 }
 
-/// A node that wants a block: what it saw of the store, what it is about to claim, how often it lost.
+/// A node that competes for a block. `lost` counts its failed claims, and `about` is the block that it will claim next.
 struct Racer {
     seed: u64,
     lost: u32,
@@ -274,7 +275,7 @@ struct Racer {
     block: Option<Cidr>,
 }
 
-/// The store: a compare-and-swap on one block.
+/// Simulates the store's compare-and-swap on one block. Returns true if the claim succeeds.
 fn swap(store: &mut BTreeSet<Cidr>, block: Cidr) -> bool {
     store.insert(block)
 }
@@ -329,7 +330,7 @@ proptest! {
         for index in schedule {
             step(index.get_mut(&mut racers), &pool, &mut store);
         }
-        // Then all at once, round after round: the greatest race there is. Somebody wins in every second round.
+        // Then run all nodes in lockstep, which is the worst contention. At least one node wins in every second round.
         for _ in 0..2 * count {
             racers.iter_mut().for_each(|racer| step(racer, &pool, &mut store));
         }
@@ -353,7 +354,7 @@ proptest! {
     }
 }
 
-/// A node by name that wants a block, its own first: what it is about to claim, how often it lost, what it has.
+/// A named node that competes for a block, and tries the blocks reserved for it first.
 struct Named {
     name: NodeName,
     racer: Racer,
@@ -368,7 +369,7 @@ fn step_named(node: &mut Named, pool: &Pool, store: &mut BTreeSet<Cidr>) {
 }
 
 proptest! {
-    /// Reservations hold under any interleaving: whoever comes first, even when all come at once.
+    /// Reservations are respected in any interleaving of the nodes' steps, including lockstep.
     #[test]
     fn a_reserved_block_goes_to_its_node_and_bounds_are_kept(
         seeds in prop::collection::vec(any::<u64>(), 6),
@@ -396,13 +397,13 @@ proptest! {
         for (at, node) in nodes.iter().enumerate() {
             let own: Vec<&Cidr> = reserved.iter().filter(|(_, node)| **node == at).map(|(block, _)| block).collect();
             let Some(block) = node.racer.block else {
-                prop_assert!(own.is_empty(), "{} has not what is reserved for it", node.name);
+                prop_assert!(own.is_empty(), "{} did not get its reserved block", node.name);
                 continue;
             };
             prop_assert!(pool.serves(&block, &node.name), "{} has {block}", node.name);
-            prop_assert!(own.is_empty() || own.contains(&&block), "{} has {block}, not its own", node.name);
+            prop_assert!(own.is_empty() || own.contains(&&block), "{} has {block} instead of its reserved block", node.name);
         }
-        // Who has none found none: all that is common is taken.
+        // A node may be left without a block only if all unreserved blocks within the bounds are taken.
         let common = (0..16).map(block).filter(|block| *block >= first && *block <= last && !reserved.contains_key(block));
         if nodes.iter().any(|node| node.racer.block.is_none()) {
             prop_assert!(common.into_iter().all(|block| store.contains(&block)));
@@ -486,7 +487,8 @@ fn an_address_of_another_block_is_refused() {
     }
 }
 
-/// A block of which every address was given and released, highest first, with its addresses and its records.
+/// Allocates every address of a block, then releases them all, highest first. Returns the block's state, its addresses and its
+/// records.
 fn all_released(block: Cidr) -> (BlockAddresses, Vec<IpAddr>, Records) {
     let mut addresses = BlockAddresses::new(block);
     let all: Vec<IpAddr> = std::iter::from_fn(|| addresses.allocate(&[])).collect();
@@ -499,7 +501,7 @@ fn all_released(block: Cidr) -> (BlockAddresses, Vec<IpAddr>, Records) {
         forgotten.extend(released.forgotten);
         records.release(*address, released.forgotten);
     }
-    assert!(forgotten.iter().eq(all[MAX_RELEASED..].iter().rev()), "the oldest goes first");
+    assert!(forgotten.iter().eq(all[MAX_RELEASED..].iter().rev()), "the oldest released address is forgotten first");
     (addresses, all, records)
 }
 

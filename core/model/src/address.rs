@@ -1,4 +1,4 @@
-//! Addresses and ranges, one form for IPv4 and IPv6.
+//! Address and address range types that work for both IPv4 and IPv6.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -11,29 +11,29 @@ use thiserror::Error;
 use crate::name::shorten;
 use crate::{NodeId, NodeName};
 
-/// Why a text or number is not an address, range or identifier.
+/// An error from parsing or validating an address, range or identifier.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum AddressError {
-    /// Not `ADDRESS/LENGTH`.
+    /// The text does not have the form `ADDRESS/LENGTH`.
     #[error(
         "{text:?} is not an address range: write ADDRESS/LENGTH, as in 10.244.0.0/16 or fd00:10:244::/56"
     )]
     Cidr {
-        /// The refused text, shortened.
+        /// The rejected text, truncated.
         text: String,
     },
-    /// Bits behind the prefix are set.
+    /// Host bits (the bits after the prefix) are set.
     #[error("{given} has host bits set: write {network}")]
     HostBits {
         /// The range as given.
         given: IpNet,
-        /// What was probably meant.
+        /// The range with its host bits cleared, which is probably what the user meant.
         network: IpNet,
     },
     /// Not a MAC address.
     #[error("{text:?} is not a MAC address: write six hexadecimal bytes, as in 02:00:5e:10:00:01")]
     Mac {
-        /// The refused text, shortened.
+        /// The rejected text, truncated.
         text: String,
     },
     /// A VNI out of range.
@@ -58,7 +58,7 @@ impl Family {
     /// Both families, IPv4 first.
     pub const ALL: [Family; 2] = [Family::Ipv4, Family::Ipv6];
 
-    /// The family of an address.
+    /// Returns the family of an address.
     pub const fn of(address: IpAddr) -> Family {
         match address {
             IpAddr::V4(_) => Family::Ipv4,
@@ -74,7 +74,7 @@ impl Family {
         }
     }
 
-    /// Bits in an address: 32 or 128.
+    /// Returns the number of bits in an address: 32 or 128.
     pub const fn bits(self) -> u8 {
         match self {
             Family::Ipv4 => 32,
@@ -82,8 +82,8 @@ impl Family {
         }
     }
 
-    /// Bytes that VXLAN adds to a packet on an underlay of this family: outer IP, UDP, VXLAN and inner
-    /// Ethernet headers, 50 or 70 (RFC 7348, section 5).
+    /// Returns the bytes that VXLAN adds to a packet on an underlay of this family: 50 or 70, for the outer IP, UDP, VXLAN and
+    /// inner Ethernet headers (RFC 7348, section 5).
     pub const fn vxlan_overhead(self) -> u32 {
         match self {
             Family::Ipv4 => 50,
@@ -101,23 +101,24 @@ impl fmt::Display for Family {
     }
 }
 
-/// An address range in network form: no bit behind the prefix is set.
+/// An address range in CIDR notation. All host bits are zero.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Cidr(IpNet);
 
 impl Cidr {
-    /// The range of `length` bits that holds `address`; None if the family has fewer bits.
+    /// Returns the range with prefix length `length` that contains `address`, or `None` if `length` is too large for the
+    /// family.
     pub fn containing(address: IpAddr, length: u8) -> Option<Cidr> {
         IpNet::new(address, length).ok().map(|net| Cidr(net.trunc()))
     }
 
-    /// The range of this one address: /32 or /128.
+    /// Returns the /32 or /128 range that contains only `address`.
     pub fn host(address: IpAddr) -> Cidr {
         Cidr(IpNet::from(address))
     }
 
-    /// Everything of a family: the destination of a default route.
+    /// Returns the range of all addresses of a family (`0.0.0.0/0` or `::/0`), which is the destination of a default route.
     pub fn everything(family: Family) -> Cidr {
         match family {
             Family::Ipv4 => Cidr(IpNet::V4(ipnet::Ipv4Net::default())),
@@ -134,22 +135,21 @@ impl Cidr {
         Cidr::containing(first, length).unwrap_or_else(|| Cidr::host(first))
     }
 
-    /// The family.
     pub fn family(&self) -> Family {
         Family::of(self.0.network())
     }
 
-    /// The first address.
+    /// Returns the first address of the range.
     pub fn first(&self) -> IpAddr {
         self.0.network()
     }
 
-    /// The last address.
+    /// Returns the last address of the range.
     pub fn last(&self) -> IpAddr {
         self.0.broadcast()
     }
 
-    /// The range from one address to another; None if no range begins and ends there.
+    /// Returns the range from `first` to `last`, or `None` if no single prefix covers exactly these addresses.
     pub fn between(first: IpAddr, last: IpAddr) -> Option<Cidr> {
         let family = Family::of(first);
         let inside = to_number(last).checked_sub(to_number(first)).filter(|_| Family::of(last) == family)?;
@@ -158,17 +158,17 @@ impl Cidr {
         (range.first() == first && range.last() == last).then_some(range)
     }
 
-    /// The prefix length in bits.
+    /// Returns the prefix length in bits.
     pub fn length(&self) -> u8 {
         self.0.prefix_len()
     }
 
-    /// How many addresses the range has; `u128::MAX` stands for 2^128.
+    /// Returns the number of addresses in the range. For `::/0`, returns `u128::MAX` instead of 2^128.
     pub fn size(&self) -> u128 {
         ones(self.family().bits() - self.length()).saturating_add(1)
     }
 
-    /// The address at a position, counted from 0; None behind the end.
+    /// Returns the address at a zero-based position, or `None` if the position is past the end of the range.
     pub fn nth(&self, position: u128) -> Option<IpAddr> {
         if position > ones(self.family().bits() - self.length()) {
             return None;
@@ -176,40 +176,41 @@ impl Cidr {
         Some(from_number(self.family(), to_number(self.first()).checked_add(position)?))
     }
 
-    /// The position of an address, counted from 0; None if it is outside.
+    /// Returns the zero-based position of an address, or `None` if the address is outside the range.
     pub fn position(&self, address: IpAddr) -> Option<u128> {
         self.contains(address).then(|| to_number(address).wrapping_sub(to_number(self.first())))
     }
 
-    /// Whether the address is inside.
+    /// Returns true if the address is in the range.
     pub fn contains(&self, address: IpAddr) -> bool {
         self.0.contains(&address)
     }
 
-    /// Whether all of the other range is inside.
+    /// Returns true if this range contains all of `other`.
     pub fn covers(&self, other: &Cidr) -> bool {
         self.family() == other.family() && self.length() <= other.length() && self.contains(other.first())
     }
 
-    /// Whether the ranges share an address.
+    /// Returns true if the ranges share an address.
     pub fn overlaps(&self, other: &Cidr) -> bool {
         self.covers(other) || other.covers(self)
     }
 
-    /// The part of `length` bits at a position, counted from 0; None if there is no such part.
+    /// Splits the range into subnets with prefix length `length`, and returns the subnet at a zero-based position, if there is
+    /// one.
     pub fn part(&self, length: u8, position: u128) -> Option<Cidr> {
         let host_bits = self.family().bits().checked_sub(length)?;
         if position > ones(length.checked_sub(self.length())?) {
             return None;
         }
-        // Only the one part of ::/0 that is ::/0 itself is as wide as the number.
+        // The shift overflows only if the subnet is `::/0` itself, whose offset is 0.
         let offset = position.checked_shl(u32::from(host_bits)).unwrap_or(0);
         let first = from_number(self.family(), to_number(self.first()).checked_add(offset)?);
         Cidr::containing(first, length)
     }
 
-    /// How many parts of `length` bits there are, 0 if the parts would be larger than the whole; `u128::MAX` stands
-    /// for 2^128.
+    /// Returns the number of subnets with prefix length `length`, or 0 if such a subnet would be larger than this range.
+    /// Returns `u128::MAX` instead of 2^128.
     pub fn parts(&self, length: u8) -> u128 {
         match length.checked_sub(self.length()) {
             Some(bits) if length <= self.family().bits() => ones(bits).saturating_add(1),
@@ -217,7 +218,7 @@ impl Cidr {
         }
     }
 
-    /// The fewest ranges that hold the same addresses as these, in order.
+    /// Merges `ranges` into the shortest sorted list of ranges that covers exactly the same addresses.
     pub fn aggregate(ranges: impl IntoIterator<Item = Cidr>) -> Vec<Cidr> {
         let nets: Vec<IpNet> = ranges.into_iter().map(|range| range.0).collect();
         let mut fewest: Vec<Cidr> = IpNet::aggregate(&nets).into_iter().map(Cidr).collect();
@@ -225,13 +226,13 @@ impl Cidr {
         fewest
     }
 
-    /// The range as the library type, for wire formats.
+    /// Returns the range as an `IpNet`, for use in wire formats.
     pub fn net(&self) -> IpNet {
         self.0
     }
 }
 
-/// The largest number of so many bits, 128 at most.
+/// Returns a number with the lowest `bits` bits set. `bits` must be at most 128.
 fn ones(bits: u8) -> u128 {
     u128::MAX.checked_shr(128 - u32::from(bits)).unwrap_or(0)
 }
@@ -245,7 +246,7 @@ fn to_number(address: IpAddr) -> u128 {
 
 fn from_number(family: Family, number: u128) -> IpAddr {
     match family {
-        // A position within a v4 range never leaves 32 bits.
+        // The cast is lossless, because an address within an IPv4 range fits in 32 bits.
         Family::Ipv4 => IpAddr::V4((number as u32).into()),
         Family::Ipv6 => IpAddr::V6(number.into()),
     }
@@ -267,38 +268,36 @@ impl FromStr for Cidr {
     }
 }
 
-/// An address with the length of the network that it stands in, as an interface carries it: `10.244.1.1/24`.
+/// An address with the prefix length of its subnet, as assigned to an interface: `10.244.1.1/24`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct InterfaceAddress(IpNet);
 
 impl InterfaceAddress {
-    /// The address in a network of `length` bits; None if the family has fewer bits.
+    /// Returns `address` with prefix length `length`, or `None` if `length` is too large for the family.
     pub fn new(address: IpAddr, length: u8) -> Option<Self> {
         IpNet::new(address, length).ok().map(Self)
     }
 
-    /// The address alone: /32 or /128.
+    /// Returns `address` with prefix length 32 or 128.
     pub fn host(address: IpAddr) -> Self {
         Self(IpNet::from(address))
     }
 
-    /// The address.
     pub fn address(&self) -> IpAddr {
         self.0.addr()
     }
 
-    /// The prefix length in bits.
+    /// Returns the prefix length in bits.
     pub fn length(&self) -> u8 {
         self.0.prefix_len()
     }
 
-    /// The family.
     pub fn family(&self) -> Family {
         Family::of(self.0.addr())
     }
 
-    /// The network that the address stands in.
+    /// Returns the subnet that contains the address.
     pub fn network(&self) -> Cidr {
         Cidr(self.0.trunc())
     }
@@ -311,7 +310,7 @@ impl FromStr for InterfaceAddress {
     }
 }
 
-/// Text forms of the two range types, which both wrap an `IpNet`.
+/// Implements string conversion and formatting for the two types that wrap an `IpNet`.
 macro_rules! net_text {
     ($($name:ident)*) => {$(
         impl TryFrom<String> for $name {
@@ -352,40 +351,39 @@ impl Mac {
         IpAddr::V6((0xfe80_u128 << 112 | u128::from(interface)).into())
     }
 
-    /// The address of the gateway in a segment over all nodes: every node's bridge has it, so that a pod may move. Its bytes are
-    /// `tart` behind the bit of local addresses.
+    /// The gateway's MAC address in a layer 2 segment that spans all nodes. Every node's bridge has it, so that a pod can move
+    /// between nodes. After the locally administered prefix 0x02, the bytes spell `tart`.
     pub const GATEWAY: Mac = Mac([0x02, 0x74, 0x61, 0x72, 0x74, 0x01]);
 
-    /// Whether an interface can have it: it is neither zero nor a group's (IEEE 802, section 8.2).
+    /// Returns true if an interface can have this address: it is neither zero nor multicast (IEEE 802, section 8.2).
     pub const fn is_unicast(&self) -> bool {
         let [first, b, c, d, e, f] = self.bytes();
         first & 1 == 0 && (first | b | c | d | e | f) != 0
     }
 
-    /// The address of these bytes.
     pub const fn from_bytes(bytes: [u8; 6]) -> Mac {
         Mac(bytes)
     }
 
-    /// The bytes.
     pub const fn bytes(&self) -> [u8; 6] {
         self.0
     }
 
-    /// A unicast, locally administered address (IEEE 802, section 8.2) made of 46 bits of `seed`.
+    /// Returns a unicast, locally administered address (IEEE 802, section 8.2) made from 46 bits of `seed`.
     pub const fn local(seed: [u8; 6]) -> Mac {
         let [a, b, c, d, e, f] = seed;
         Mac([a & 0xfc | 0x02, b, c, d, e, f])
     }
 
-    /// The address of a node's VXLAN devices: peers derive it from the node's id, so it needs no exchange.
+    /// Returns the MAC address of a node's VXLAN devices. Peers derive it from the node's ID, so it does not need to be
+    /// published.
     pub const fn of_node(id: &NodeId) -> Mac {
         let [a, b, c, d, e, f, ..] = *id.bytes();
         Mac::local([a, b, c, d, e, f])
     }
 
-    /// The address of a node's bridge by its number: pods keep it as their gateway's, so it is of what outlives the
-    /// node's disk, the name. (FNV-1a, 64 bits.)
+    /// Returns the MAC address of a node's bridge with the given number, as a 64-bit FNV-1a hash. Pods cache it as their
+    /// gateway's address, so it is derived from the node's name, which stays the same even if the node's disk is lost.
     pub fn of_bridge(node: &NodeName, number: u32) -> Mac {
         let bytes = node.as_str().bytes().chain(number.to_be_bytes());
         let hash = bytes.fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
@@ -403,7 +401,7 @@ impl FromStr for Mac {
         let mut bytes = [0u8; 6];
         let mut parts = text.split(':');
         for byte in &mut bytes {
-            // The number's own parser would take a sign.
+            // Check the digits first, because `from_str_radix` accepts a leading `+`.
             let is_byte = |part: &&str| part.len() == 2 && part.bytes().all(|b| b.is_ascii_hexdigit());
             let part = parts.next().filter(is_byte).ok_or_else(refused)?;
             *byte = u8::from_str_radix(part, 16).map_err(|_| refused())?;
@@ -444,7 +442,7 @@ impl fmt::Debug for Mac {
 pub struct Vni(u32);
 
 impl Vni {
-    /// The identifier that a network has unless it says otherwise, as in flannel.
+    /// The default VNI of a network, as in flannel.
     pub const ONE: Vni = Vni(1);
 }
 
@@ -475,10 +473,10 @@ pub struct Mtu(u32);
 impl Mtu {
     /// The smallest MTU that a link with IPv6 may have (RFC 8200, section 5).
     pub const IPV6_MIN: Mtu = Mtu(1280);
-    /// What Ethernet carries (RFC 894).
+    /// The standard Ethernet MTU (RFC 894).
     pub const ETHERNET: Mtu = Mtu(1500);
 
-    /// This MTU less `bytes` of encapsulation, never under 576.
+    /// Returns this MTU minus `bytes` of encapsulation overhead, but at least 576.
     pub fn less(self, bytes: u32) -> Mtu {
         Mtu(self.0.saturating_sub(bytes).max(576))
     }

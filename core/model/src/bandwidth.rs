@@ -1,30 +1,30 @@
-//! Limits of a pod's traffic.
+//! Bandwidth limits of a pod.
 
 use serde::{Deserialize, Serialize};
 
-/// Limits of what a pod receives and sends.
+/// Rate limits for the traffic that a pod receives and sends.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bandwidth {
-    /// What it receives.
+    /// Limit for the traffic that the pod receives.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ingress: Option<RateLimit>,
-    /// What it sends.
+    /// Limit for the traffic that the pod sends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress: Option<RateLimit>,
 }
 
-/// How much may pass.
+/// A rate limit for one direction of traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RateLimit {
-    /// Bits a second.
+    /// Sustained rate in bits per second.
     pub rate: u64,
-    /// Bits that may pass at once after a pause; the agent chooses unless given.
+    /// Burst size in bits: how much may pass at once after an idle period. If `None`, the agent chooses it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub burst: Option<u64>,
 }
 
 impl Bandwidth {
-    /// Whether there is no limit.
+    /// Returns true if neither direction has a limit.
     pub fn is_unlimited(&self) -> bool {
         *self == Bandwidth::default()
     }

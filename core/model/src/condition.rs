@@ -98,8 +98,8 @@ codes! {
 }
 
 impl Code {
-    /// Returns true if other nodes learn of the condition, provided that it affects this node's state. Trouble with the
-    /// store could not be published in time.
+    /// Returns true if the condition is published to other nodes when it affects this node's state. Store problems are
+    /// excluded, because publishing needs a working store.
     pub const fn is_published(self) -> bool {
         !matches!(self, Code::StoreUnavailable | Code::StoreLostEntries | Code::NotSynced)
     }
@@ -124,7 +124,7 @@ mod tests {
         ("Warnings", Severity::Warning),
     ];
 
-    /// Returns the differences between the table and a page.
+    /// Returns the differences between the table of codes and the Markdown text `page`.
     fn differences(page: &str) -> Vec<String> {
         let mut missing: Vec<_> = Code::ALL.iter().map(|code| (code.as_str(), code.severity())).collect();
         let mut found = Vec::new();

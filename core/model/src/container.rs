@@ -1,4 +1,4 @@
-//! Containers whose runtimes ask for interfaces without CNI.
+//! Containers whose runtimes (Docker, Podman) request interfaces without CNI.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -6,38 +6,37 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Cidr, Name, ServiceRole, ServiceState};
 
-/// The addresses at which each node answers questions for containers' names, one a family: link-local (RFC 3927) and unique
+/// The addresses at which each node answers DNS queries for container names, one per family: link-local (RFC 3927) and unique
 /// local (RFC 4193).
 pub const NAME_SERVERS: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(169, 254, 1, 53)),
     IpAddr::V6(Ipv6Addr::new(0xfd74, 0x6172, 0x7461, 0x6e, 0, 0, 0, 0x53)),
 ];
 
-/// The most names of a container beside that of its pod.
+/// Maximum number of names that a container can have in addition to its pod name.
 pub const MAX_NAMES: usize = 16;
 /// Maximum number of extra addresses and ranges of one interface.
 pub const MAX_EXTRA_ADDRESSES: usize = 256;
 
-/// A container runtime that asks for interfaces without CNI.
+/// A container runtime that requests interfaces without CNI.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Runtime {
-    /// Docker, by its network driver.
+    /// Docker, through Tartan's network driver.
     Docker,
-    /// podman from release 5 on, by its netavark plugin.
+    /// Podman 5 or later, through Tartan's netavark plugin.
     Podman,
 }
 
-/// What is known of a container beside its pod.
+/// The properties that a Docker or Podman container has in addition to those of a pod.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Container {
-    /// Its runtime.
     pub runtime: Runtime,
-    /// Its other names, at most [`MAX_NAMES`].
+    /// Additional names of the container, at most [`MAX_NAMES`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<Name>,
-    /// Its runtime has not told its labels yet, by which policies select it.
+    /// True if the runtime has not yet reported the container's labels, which policies need to select the container.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_labels: bool,
     /// True if the container has a health check that has failed, or has not passed yet.

@@ -31,7 +31,7 @@ pub struct DomainName(Box<str>);
 #[serde(try_from = "String")]
 pub struct DomainPattern(Box<str>);
 
-/// A rule's condition on the name by which a client has looked up a server.
+/// A policy rule's condition on the DNS name that a client resolved to get the server's address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NameMatch {
     exact: BTreeSet<DomainPattern>,
@@ -40,7 +40,7 @@ pub struct NameMatch {
     pub ranges: Arc<[(IpAddr, IpAddr)]>,
 }
 
-/// Alternative conditions on names. The kernel stores the addresses that meet one of them under the set's ID.
+/// A set of DNS name conditions, of which any one must match. The kernel stores the matching addresses under the set's ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NameSet {
     /// A hash of `alternatives`, so that stored addresses stay valid across restarts.
@@ -143,7 +143,8 @@ impl NameMatch {
         })
     }
 
-    /// Returns true if the condition holds for a server whose lookup led through these names.
+    /// Returns true if `server` is within the ranges, and a pattern matches one of `names`, the names in the DNS lookup that
+    /// returned `server`.
     pub fn matches(&self, names: &[DomainName], server: IpAddr) -> bool {
         let at = self.ranges.partition_point(|(_, last)| *last < server);
         self.ranges.get(at).is_some_and(|(first, _)| *first <= server) && self.has_name(names)

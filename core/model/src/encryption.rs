@@ -29,13 +29,15 @@ pub enum Authentication {
 }
 
 impl Authentication {
-    /// Returns the mode of a cluster, given the values that its networks have. A network without a value follows the others.
+    /// Returns the cluster's authentication mode, given the setting of each network. Networks without a setting are ignored.
+    /// `Password` wins if the networks disagree.
     pub fn of_cluster(networks: impl IntoIterator<Item = Option<Authentication>>) -> Authentication {
         networks.into_iter().flatten().min_by_key(|it| *it != Authentication::Password).unwrap_or_default()
     }
 }
 
-/// YAML 1.1 reads a bare `off` as a boolean (yaml.org/type/bool.html), and so does kubectl.
+/// The raw value of `encryption`. It can be a boolean, because YAML 1.1 (yaml.org/type/bool.html) and kubectl parse an unquoted
+/// `off` as false.
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "expected off, preferred or required")]
 enum Written {

@@ -2,7 +2,7 @@
 
 use crate::Node;
 
-/// The generation of object kinds and features that this release supports, which its nodes publish.
+/// The generation (version number) of the object kinds and features that this release supports. Each node publishes it.
 pub const KNOWN_KINDS: u32 = 8;
 
 /// A capability that agents of some releases lack.

@@ -1,4 +1,4 @@
-//! The summary of its health that each node publishes.
+//! The health summary that each node publishes.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -58,7 +58,7 @@ pub struct NodeCondition {
     pub message: String,
     /// The number of affected items.
     pub count: u64,
-    /// True if it makes the node unhealthy. Otherwise the node is degraded.
+    /// True if the condition makes the node unhealthy. Otherwise it makes the node degraded.
     pub is_unhealthy: bool,
     /// The traffic that is known to be dropped.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -77,7 +77,7 @@ pub struct CutTraffic {
     /// Only traffic from or to these ranges is affected. Empty means any address.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ranges: Vec<Cidr>,
-    /// Probes found it. The peer's own probes are then more recent than this report.
+    /// True if the condition was detected by probes. In that case, a peer's own probe results are more recent than this report.
     pub is_probed: bool,
 }
 
@@ -92,7 +92,7 @@ impl HealthSummary {
         HealthState::of(&self.conditions)
     }
 
-    /// Cuts the summary down to its limits.
+    /// Truncates the list of conditions and their texts to the maximum lengths.
     #[must_use]
     pub fn truncated(mut self) -> HealthSummary {
         self.conditions.truncate(Self::MAX_CONDITIONS);
@@ -104,7 +104,8 @@ impl HealthSummary {
         self
     }
 
-    /// Reads a published summary. One that this release cannot read counts as absent, so that the node itself stays usable.
+    /// Deserializes a published summary. Returns `None` if this release cannot parse it, so that the rest of the node's record
+    /// stays usable.
     pub(crate) fn read<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Box<HealthSummary>>, D::Error> {
         #[derive(Deserialize)]
         #[serde(untagged)]
@@ -120,12 +121,12 @@ impl HealthSummary {
 }
 
 impl CutTraffic {
-    /// Returns all traffic with other nodes.
+    /// Returns a value that selects all traffic with other nodes.
     pub fn remote() -> CutTraffic {
         CutTraffic { is_remote_only: true, ..CutTraffic::default() }
     }
 
-    /// Returns the traffic with one other node.
+    /// Returns a value that selects the traffic with one other node.
     pub fn with_peer(peer: NodeId) -> CutTraffic {
         CutTraffic { peer: Some(peer), ..CutTraffic::remote() }
     }

@@ -1,4 +1,4 @@
-//! Ports of a node that lead to a pod.
+//! Host ports: ports of a node that are forwarded to a pod.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -7,26 +7,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Family, Port};
 
-/// The most ports that lead to one pod. Runtimes publish ranges as single ports.
+/// Maximum number of host ports of one pod. It is high because runtimes expand a published port range into single ports.
 pub const MAX_HOST_PORTS: usize = 4096;
 
-/// A protocol with ports.
+/// A transport protocol that has port numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Protocol {
-    /// TCP.
     Tcp,
-    /// UDP.
     Udp,
-    /// SCTP.
     Sctp,
 }
 
 impl Protocol {
-    /// All of them.
     pub const ALL: [Protocol; 3] = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp];
 
-    /// Its number (IANA, Protocol Numbers).
+    /// Returns the IP protocol number (IANA, Protocol Numbers).
     pub const fn number(self) -> u8 {
         match self {
             Protocol::Tcp => 6,
@@ -46,14 +42,14 @@ impl fmt::Display for Protocol {
     }
 }
 
-/// A port of a node that leads to a port of a pod.
+/// A port of a node that is forwarded to a port of a pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct HostPort {
-    /// The protocol.
     pub protocol: Protocol,
     /// The node's port.
     pub port: Port,
-    /// The node's address that the port is of. An unspecified one stands for all addresses of its family, none for all.
+    /// The node address on which the port is published. `0.0.0.0` or `::` means all addresses of that family, and `None` means
+    /// all addresses of both families.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<IpAddr>,
     /// The pod's port.
@@ -61,17 +57,17 @@ pub struct HostPort {
 }
 
 impl HostPort {
-    /// Whether it is a port of addresses of a family.
+    /// Returns true if the port is published on addresses of `family`.
     pub fn is_of(&self, family: Family) -> bool {
         self.address.is_none_or(|address| Family::of(address) == family)
     }
 
-    /// The one address that it is a port of; None if there may be several.
+    /// Returns the one address on which the port is published, or `None` if it is published on a wildcard address.
     pub fn single_address(&self) -> Option<IpAddr> {
         self.address.filter(|address| !address.is_unspecified())
     }
 
-    /// Whether some packets are for both.
+    /// Returns true if a packet could match both host ports.
     pub fn overlaps(&self, other: &HostPort) -> bool {
         let is_apart = match (self.single_address(), other.single_address()) {
             (Some(one), Some(other)) => one != other,

@@ -1,6 +1,6 @@
-//! The nouns of Tartan. Each is parsed once, at the edge, and cannot be built wrong after that.
+//! The basic data types of Tartan. Each value is validated once, when input is parsed, and is valid from then on.
 //!
-//! Nothing here does I/O, and nothing here decides anything.
+//! This crate does no I/O and contains no decision logic.
 
 mod address;
 mod bandwidth;

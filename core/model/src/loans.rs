@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-/// A node's part in address loans. A node that publishes this lends addresses from its blocks.
+/// The state of a node's address loans. A node that publishes this record also lends addresses from its blocks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct AddressLoans {

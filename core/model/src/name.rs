@@ -1,4 +1,4 @@
-//! Names: of nodes, networks, pods, containers and links.
+//! Validated names of nodes, networks, pods, containers and interfaces.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// Why a text is not a name.
+/// An error from parsing a name.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum NameError {
     /// Not an RFC 1123 label.
@@ -16,7 +16,7 @@ pub enum NameError {
          with a letter or digit"
     )]
     Label {
-        /// The refused text, shortened.
+        /// The rejected text, truncated.
         text: String,
     },
     /// Not an RFC 1123 subdomain.
@@ -25,7 +25,7 @@ pub enum NameError {
          beginning and ending with a letter or digit"
     )]
     Subdomain {
-        /// The refused text, shortened.
+        /// The rejected text, truncated.
         text: String,
     },
     /// Not a container id.
@@ -33,42 +33,42 @@ pub enum NameError {
         "{text:?} is not a container id: use at most 256 letters, digits, '_', '.' and '-', beginning with a letter or digit"
     )]
     Container {
-        /// The refused text, shortened.
+        /// The rejected text, truncated.
         text: String,
     },
-    /// Not a name of a runtime's network.
+    /// Not a valid name for a container runtime's network.
     #[error(
         "{text:?} is not a valid network name: use at most 256 letters, digits, '_', '.' and '-', beginning \
          with a letter or digit"
     )]
     List {
-        /// The refused text, shortened.
+        /// The rejected text, truncated.
         text: String,
     },
     /// Not an interface name.
     #[error("{text:?} is not an interface name: use 1 to 15 visible characters without '/', ':' and '%'")]
     Interface {
-        /// The refused text, shortened.
+        /// The rejected text, truncated.
         text: String,
     },
     /// Not a node id.
     #[error("{text:?} is not a node id: expected 32 hexadecimal digits")]
     Id {
-        /// The refused text, shortened.
+        /// The rejected text, truncated.
         text: String,
     },
     /// Not `namespace/name`.
     #[error("{text:?} is not a {what}: write NAMESPACE/NAME")]
     Namespaced {
-        /// What it should be the name of.
+        /// The kind of object whose name was expected, such as "pod".
         what: &'static str,
-        /// The refused text, shortened.
+        /// The rejected text, truncated.
         text: String,
     },
 }
 
-/// Gives a text newtype its parsing, printing and serde forms, all through one check. Clones share the text: agents keep the names
-/// of very many pods in several places.
+/// Defines a string newtype with parsing, formatting and serde support, validated by `$check`. Clones share the string, because
+/// agents store the names of very many pods in several places.
 macro_rules! text {
     ($(#[$doc:meta])* $name:ident, $check:expr) => {
         $(#[$doc])*
@@ -77,7 +77,6 @@ macro_rules! text {
         pub struct $name(Arc<str>);
 
         impl $name {
-            /// The name as text.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -136,32 +135,34 @@ text! {
     ContainerId, container
 }
 text! {
-    /// What a container runtime calls a network: `name` of its configuration list. The CNI specification allows a
-    /// letter or digit, then letters, digits, `_`, `.` and `-`; here at most 256 bytes.
+    /// A container runtime's name for a network: the `name` field of its CNI configuration list. The CNI specification allows a
+    /// letter or digit, then letters, digits, `_`, `.` and `-`. Tartan limits it to 256 bytes.
     ListName, list
 }
 /// A network interface's name: 1 to 15 bytes that the kernel accepts (`dev_valid_name`), visible ASCII only.
 ///
-/// It stands in most rows of a kernel, several times, so it is kept in place: behind its end come zeros.
+/// Most kernel entries that the agent tracks contain one or more interface names, so the name is stored inline, padded with
+/// zeros.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct IfName([u8; IfName::MAX]);
 
 impl IfName {
-    /// The longest name in bytes (IFNAMSIZ without the zero that ends it).
+    /// Maximum length in bytes (IFNAMSIZ without the terminating NUL).
     pub const MAX: usize = 15;
     /// The name that sorts before all others.
     pub const LEAST: IfName = IfName(*b"!\0\0\0\0\0\0\0\0\0\0\0\0\0\0");
-    /// The link that every network namespace is made with (drivers/net/loopback.c).
+    /// The loopback interface, which every network namespace has (drivers/net/loopback.c).
     pub const LOOPBACK: IfName = IfName(*b"lo\0\0\0\0\0\0\0\0\0\0\0\0\0");
-    /// The device of the sleeve on each node: agents read the packets that are sent by it.
+    /// The device of the sleeve (the userspace UDP tunnel) on each node. The agent reads the packets that the kernel sends
+    /// through it.
     pub const SLEEVE: IfName = IfName(*b"tartan-sl\0\0\0\0\0\0");
     /// The device of the path `wireguard`.
     pub const WIREGUARD: IfName = IfName(*b"tartan-wg\0\0\0\0\0\0");
-    /// The sleeve's other device, for the frames of a segment over all nodes: a port of that network's bridge.
+    /// The sleeve's layer 2 device, which carries the frames of a segment that spans all nodes. It is a port of that network's
+    /// bridge.
     pub const SEGMENT: IfName = IfName(*b"tartan-l2\0\0\0\0\0\0");
 
-    /// The name as text.
     pub fn as_str(&self) -> &str {
         let end = self.0.iter().position(|byte| *byte == 0).unwrap_or(IfName::MAX);
         self.0.get(..end).and_then(|bytes| std::str::from_utf8(bytes).ok()).unwrap_or_default()
@@ -209,12 +210,11 @@ impl fmt::Debug for IfName {
 pub struct NodeId([u8; 16]);
 
 impl NodeId {
-    /// The id made of these random bytes.
+    /// Creates an ID from random bytes.
     pub const fn from_bytes(bytes: [u8; 16]) -> Self {
         Self(bytes)
     }
 
-    /// The bytes of the id.
     pub const fn bytes(&self) -> &[u8; 16] {
         &self.0
     }
@@ -258,14 +258,13 @@ impl fmt::Debug for NodeId {
     }
 }
 
-/// Gives a name within a namespace, written `namespace/name`, its parsing, printing and serde forms.
+/// Defines a type for a `namespace/name` pair, with parsing, formatting and serde support.
 macro_rules! namespaced {
     ($(#[$doc:meta])* $type:ident, $what:literal) => {
         $(#[$doc])*
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         #[serde(try_from = "String", into = "String")]
         pub struct $type {
-            /// The namespace.
             pub namespace: Name,
             /// The name within the namespace.
             pub name: Name,
@@ -320,11 +319,11 @@ namespaced! {
     ServiceAccountName, "service account"
 }
 
-/// An object of any kind: its name, behind its namespace and a slash if it lives in one.
+/// The name of an object of any kind, written `namespace/name`, or just `name` if the object has no namespace.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ObjectName {
-    /// The namespace; None if it lives in none.
+    /// The namespace, or `None` for a cluster-wide object.
     pub namespace: Option<Name>,
     /// The name within the namespace.
     pub name: Name,
@@ -384,7 +383,8 @@ fn subdomain(text: &str) -> Result<(), NameError> {
     if fits { Ok(()) } else { Err(NameError::Subdomain { text: shorten(text) }) }
 }
 
-/// What stands between dots. Kubernetes bounds only the whole name.
+/// Returns true if `text` is a valid dot-separated part of a name. The length is not checked, because Kubernetes limits only
+/// the whole name.
 fn is_part(text: &str) -> bool {
     !text.is_empty()
         && text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
@@ -400,7 +400,8 @@ fn list(text: &str) -> Result<(), NameError> {
     if is_cni_name(text) { Ok(()) } else { Err(NameError::List { text: shorten(text) }) }
 }
 
-/// Container ids and networks are named alike in the CNI specification, which sets no length.
+/// Returns true if `text` is a valid container ID or network name. The CNI specification has the same rule for both, and sets
+/// no length limit.
 fn is_cni_name(text: &str) -> bool {
     text.len() <= 256
         && text.starts_with(|c: char| c.is_ascii_alphanumeric())
@@ -415,7 +416,7 @@ fn interface(text: &str) -> Result<(), NameError> {
     if fits { Ok(()) } else { Err(NameError::Interface { text: shorten(text) }) }
 }
 
-/// Refused text goes into messages and logs: enough of it to be recognised, never all of it.
+/// Truncates rejected input to 64 characters for messages and logs, which is enough to recognize it.
 pub(crate) fn shorten(text: &str) -> String {
     let mut short: String = text.chars().take(64).collect();
     if short.len() < text.len() {

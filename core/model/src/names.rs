@@ -5,7 +5,7 @@ use std::fmt;
 /// Maximum number of names that [`Names::of`] lists.
 const MAX_LISTED: usize = 5;
 
-/// Displays the first names of a list, and the number of the others.
+/// A list of names for a message. Displays the first few names, followed by "and N more" for the rest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Names {
     first: Vec<String>,

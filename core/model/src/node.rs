@@ -1,4 +1,4 @@
-//! Nodes and the pods' interfaces on them.
+//! Nodes, the paths between them, and the pod interfaces (endpoints) on them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,18 +14,18 @@ use crate::{
     WireGuardEnd,
 };
 
-/// A node as the others see it: this is what it publishes in the store.
+/// The record that a node publishes in the store for the other nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Node {
-    /// The stable identity.
+    /// The node's stable identity.
     pub id: NodeId,
     /// The name, unique among live nodes.
     pub name: NodeName,
-    /// Addresses on the underlay with their networks, at most one a family.
+    /// The node's underlay addresses with their prefix lengths, at most one per family.
     pub addresses: Vec<InterfaceAddress>,
-    /// Addresses that the others reach it by instead, at most one a family: it stands behind NAT. Releases before 0.2
-    /// do not know of them, and use the others.
+    /// For a node behind NAT, the addresses that other nodes use to reach it, at most one per family. Releases before 0.2
+    /// ignore this field and use `addresses`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub public_addresses: Vec<IpAddr>,
     /// The NAT in front of the node, as other members of a mesh observe it. There is at most one entry for each family, and
@@ -34,33 +34,34 @@ pub struct Node {
     pub nat: Vec<NatAddress>,
     /// The underlay's MTU in bytes.
     pub mtu: Mtu,
-    /// Labels from the node's configuration. Releases before 0.2 do not know of them, and pass them over.
+    /// Labels from the node's configuration. Releases before 0.2 ignore this field.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// Its end of the sleeve. Releases before 0.2 have none.
+    /// The node's end of the sleeve (the userspace UDP tunnel). Releases before 0.2 do not publish it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sleeve: Option<SleeveEnd>,
-    /// The nodes that do not answer it in the sleeve, at most [`Node::MAX_UNREACHABLE`]. None: it has no sleeve, or runs a release
-    /// that carries no packets of other nodes.
+    /// The peers that do not answer this node through the sleeve, at most [`Node::MAX_UNREACHABLE`]. `None` if the node has no
+    /// sleeve, or runs a release that cannot relay packets for other nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unreachable: Option<Vec<NodeId>>,
-    /// The newest generation of object kinds that its agent understands. Releases that publish none know only those of
-    /// generation 0.
+    /// The newest generation of object kinds that the node's agent understands. It is 0 for releases that do not publish this
+    /// field.
     #[serde(default)]
     pub knows: u32,
-    /// Its health. Older releases publish none.
+    /// The node's health summary. Older releases do not publish it.
     #[serde(default, deserialize_with = "HealthSummary::read", skip_serializing_if = "Option::is_none")]
     pub health: Option<Box<HealthSummary>>,
-    /// The addresses that it borrows and lends. `None` if it does not lend addresses.
+    /// The addresses that the node borrows and lends. `None` if the node does not lend addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loans: Option<Box<AddressLoans>>,
-    /// Its WireGuard device, if a network may use that path and the kernel supports it.
+    /// The node's WireGuard device, if a network may use the WireGuard path and the kernel supports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wireguard: Option<WireGuardEnd>,
 }
 
 impl Node {
-    /// The end of the IDs that stand for nodes of flannel while a cluster migrates. The rest is the MAC address of their tunnel.
+    /// The suffix of the IDs that represent flannel nodes during a migration. The first six bytes of such an ID are the MAC
+    /// address of the node's tunnel device.
     pub const FLANNEL_ID: [u8; 10] = *b"of flannel";
 
     /// Returns true if the node runs flannel instead of an agent.
@@ -78,20 +79,20 @@ impl Node {
         self.sleeve.and_then(|end| end.key).into_iter().chain(self.wireguard.map(|end| end.key))
     }
 
-    /// The most nodes that a node names as unreachable; of more the first by id.
+    /// Maximum number of peers that a node lists as unreachable. If there are more, it lists those with the lowest IDs.
     pub const MAX_UNREACHABLE: usize = 32;
 
-    /// The node's address of a family on its own link.
+    /// Returns the node's underlay address of the given family.
     pub fn address(&self, family: Family) -> Option<IpAddr> {
         self.interface_address(family).map(|address| address.address())
     }
 
-    /// The same with the link's network.
+    /// Returns the node's underlay address of the given family, with its prefix length.
     pub fn interface_address(&self, family: Family) -> Option<InterfaceAddress> {
         self.addresses.iter().copied().find(|address| address.family() == family)
     }
 
-    /// The address of a family that is reached from behind NAT, if there is NAT before the node.
+    /// Returns the configured public address of the given family, for a node behind NAT.
     pub fn public_address(&self, family: Family) -> Option<IpAddr> {
         self.public_addresses.iter().copied().find(|address| Family::of(*address) == family)
     }
@@ -106,13 +107,14 @@ impl Node {
         self.public_address(family).or(self.nat(family).map(|nat| nat.address))
     }
 
-    /// The address of a family that others send tunnel packets to.
+    /// Returns the address to which other nodes send tunnel packets: the NAT address if there is one, otherwise the node's own
+    /// address.
     pub fn outer_address(&self, family: Family) -> Option<IpAddr> {
         let own = self.address(family)?;
         Some(self.translated_address(family).unwrap_or(own))
     }
 
-    /// Every address by which the node may send or be reached.
+    /// Returns the node's underlay addresses and its configured public addresses.
     pub fn all_addresses(&self) -> impl Iterator<Item = IpAddr> + use<'_> {
         let own = self.addresses.iter().map(InterfaceAddress::address);
         own.chain(self.public_addresses.iter().copied())
@@ -136,19 +138,19 @@ pub struct NatAddress {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", try_from = "String")]
 pub enum Path {
-    /// Without encapsulation: on a common link, or with BGP through routers that have routes to the pods.
+    /// No encapsulation. Packets cross a shared link or, with BGP, routers that have routes to the pods.
     Direct,
-    /// In VXLAN by the kernel (RFC 7348).
+    /// VXLAN encapsulation in the kernel (RFC 7348).
     Vxlan,
     /// Encrypted by the kernel's WireGuard.
     WireGuard,
-    /// In UDP datagrams by the agents themselves.
+    /// A userspace tunnel: the agents send the packets in UDP datagrams.
     Sleeve,
-    /// The same, with other nodes between that pass the datagrams on.
+    /// The sleeve tunnel, with intermediate nodes that forward the datagrams.
     Relay,
 }
 
-/// The facts about a path that do not depend on the nodes.
+/// The properties of a path that do not depend on the nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PathProperties {
     /// True if the agents carry the packets, so that traffic stops while an agent is down.
@@ -207,13 +209,13 @@ impl fmt::Display for Path {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Error)]
 #[serde(rename_all = "kebab-case")]
 pub enum PathFault {
-    /// All that this node sends, or all answers.
+    /// All packets that this node sends are lost, or all replies are.
     #[error("does not answer through it")]
     NoAnswer,
-    /// Large ones.
+    /// Large packets are lost, but small packets arrive.
     #[error("answers only small packets through it")]
     LargePacketsLost,
-    /// All that the peer sends, as it says.
+    /// The peer reports that it gets no replies on this path.
     #[error("gets no answer through it")]
     NoAnswerForPeer,
     /// This percentage of the round trips fails.
@@ -228,7 +230,7 @@ impl PathFault {
     }
 }
 
-/// A word of the configuration that this release has no answer to.
+/// An error for a configuration value that this release does not support.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{what} {word} is not supported; use {served}")]
 pub struct NotServed {
@@ -238,7 +240,7 @@ pub struct NotServed {
 }
 
 impl NotServed {
-    /// The error for a refused word: `what` it stands for, and what could be written instead.
+    /// Creates the error. `what` names the setting, `word` is the rejected value, and `served` lists the supported values.
     pub fn new(what: &'static str, word: &str, served: &'static str) -> NotServed {
         NotServed { what, word: shorten(word).escape_debug().to_string(), served }
     }
@@ -248,18 +250,17 @@ impl NotServed {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Attachment {
-    /// One address, /32 or /128, routed to the pod's link; the gateway is the link's other end.
+    /// The pod has a /32 or /128 address that is routed to its link. Its gateway is the host end of the link.
     Routed,
     /// A port of the node's bridge, in one segment with the other pods of the node.
     Bridge,
 }
 
-/// What a container runtime calls one interface of a container.
+/// The key by which a container runtime identifies one interface of a container.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct AttachmentKey {
-    /// The container.
     pub container: ContainerId,
-    /// The interface's name inside it.
+    /// The interface's name inside the container.
     pub interface: IfName,
 }
 
@@ -269,82 +270,86 @@ impl fmt::Display for AttachmentKey {
     }
 }
 
-/// A network namespace as the runtime named it, and the numbers that tell whether the name still means it.
+/// The path of a network namespace as given by the runtime, with the device and inode numbers that show whether the path still
+/// refers to the same namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetnsPlace {
-    /// The path of its file.
+    /// The path of the namespace file.
     pub path: String,
-    /// The device number of what is behind the path (stat(2)).
+    /// The device number of the namespace file (stat(2)).
     pub device: u64,
-    /// The inode number of what is behind the path.
+    /// The inode number of the namespace file.
     pub inode: u64,
 }
 
 impl NetnsPlace {
-    /// The place of a namespace that the runtime makes later.
+    /// Returns a placeholder for a namespace that the runtime will create later.
     pub fn unmade(path: String) -> NetnsPlace {
         NetnsPlace { path, device: 0, inode: 0 }
     }
 
-    /// Whether the runtime had not made the namespace yet when it was last looked for. No file has the inode number 0.
+    /// Returns true if the namespace did not exist yet at the last check. Inode number 0 marks this case, because no file has
+    /// it.
     pub fn is_unmade(&self) -> bool {
         self.inode == 0
     }
 }
 
-/// One pod's interface: the choices made for it when it was added, which hold until it is deleted.
+/// One interface of a pod, with the settings chosen when it was added. They apply until the interface is deleted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Endpoint {
-    /// The runtime's name for it.
+    /// The key by which the runtime identifies the interface.
     pub key: AttachmentKey,
-    /// The pod; without Kubernetes its name is the container's, in namespace `default`.
+    /// The pod's name. Without Kubernetes, this is the container's name in the namespace `default`.
     pub pod: PodName,
-    /// The network that it is in.
+    /// The network to which the interface belongs.
     pub network: NetworkName,
-    /// What the runtime calls the network. Records of before it was kept have none.
+    /// The runtime's name for the network. `None` in records written by older agents.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub list: Option<ListName>,
-    /// How it is attached.
+    /// Whether the interface is routed or bridged.
     pub attachment: Attachment,
-    /// Its addresses, at most one a family.
+    /// The interface's addresses, at most one per family.
     pub addresses: Vec<IpAddr>,
     /// The block that each address is from, in the same order.
     pub blocks: Vec<Cidr>,
-    /// What the pod reaches through it, by the gateways of its addresses. Before this was kept it was everything.
+    /// The destinations that the pod routes through this interface, via the gateways of its addresses. Older records lack this
+    /// field, which means default routes.
     #[serde(default = "everywhere")]
     pub routes: Vec<Cidr>,
-    /// The MAC address of the pod's end.
+    /// The MAC address of the pod's end of the link.
     pub mac: Mac,
-    /// The name of the host's end.
+    /// The interface name of the host's end of the link.
     pub link: IfName,
-    /// Where its namespace was found when it was added.
+    /// The location of the pod's network namespace when the interface was added.
     pub netns: NetnsPlace,
-    /// Labels that policy selects by.
+    /// The labels that policy selectors match.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// The pod's uid in Kubernetes. A pod that is created again has the name of the one before.
+    /// The pod's Kubernetes UID. It distinguishes a recreated pod from the previous pod with the same name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uid: Option<String>,
-    /// Ports of the node that lead to it.
+    /// The host ports that are forwarded to this interface.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_ports: Vec<HostPort>,
-    /// Limits of its traffic.
+    /// The interface's rate limits.
     #[serde(default, skip_serializing_if = "Bandwidth::is_unlimited")]
     pub bandwidth: Bandwidth,
-    /// Its container, if the runtime asks without CNI.
+    /// The container's properties, if the runtime requested the interface without CNI.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<Container>,
-    /// The interface's name in its namespace, if the runtime gave it another one than in the key.
+    /// The interface's name inside the pod's namespace, if the runtime chose a name other than the one in `key`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inside: Option<IfName>,
-    /// When it was added, in milliseconds since 1970. Older agents recorded 0 unless pods could move between nodes.
+    /// The time when the interface was added, in milliseconds since 1970. Older agents recorded 0 unless pods could move
+    /// between nodes.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub since_ms: u64,
 }
 
 impl Endpoint {
-    /// The interface's name in its namespace.
+    /// Returns the interface's name inside the pod's namespace.
     pub fn interface(&self) -> &IfName {
         self.inside.as_ref().unwrap_or(&self.key.interface)
     }
@@ -354,13 +359,14 @@ impl Endpoint {
         self.container.as_ref().is_some_and(|container| container.is_internal)
     }
 
-    /// Whether the pod's end is still in the node's own namespace: Docker moves it into the container's, which it makes later.
+    /// Returns true if the pod's end of the link is still in the host namespace. Docker creates the container's namespace
+    /// later, and then moves the interface into it.
     pub fn is_outside(&self) -> bool {
         self.netns.is_unmade()
     }
 }
 
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde hands over a reference")]
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 fn is_zero(number: &u64) -> bool {
     *number == 0
 }

@@ -1,24 +1,24 @@
-//! The order in which policies and their tiers are asked.
+//! The evaluation order of policies and tiers.
 
 use std::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 const SIGN: u64 = 1 << 63;
-/// Whole numbers below this are exact, and are written without a point.
+/// 2^53. Whole numbers below this limit are exact in an `f64`, and are serialized without a decimal point.
 const EXACT: f64 = 9_007_199_254_740_992.0;
 
-/// A place in an order: any number, the lowest first, or behind all numbers.
+/// The position of a policy or tier in the evaluation order: a number (lowest first), or [`Order::LAST`].
 ///
-/// It holds the number's bits such that they compare as the numbers do.
+/// The bits of the `f64` are transformed so that comparing them as integers gives the numeric order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Order(u64);
 
 impl Order {
-    /// Behind all numbers, where whatever names none is.
+    /// The position after all numbers. Used for policies and tiers that specify no order.
     pub const LAST: Order = Order(u64::MAX);
 
-    /// The number; None of [`Order::LAST`].
+    /// Returns the number, or `None` for [`Order::LAST`].
     pub fn number(self) -> Option<f64> {
         let bits = if self.0 & SIGN == 0 { !self.0 } else { self.0 ^ SIGN };
         (self != Order::LAST).then(|| f64::from_bits(bits))
@@ -32,7 +32,7 @@ impl Default for Order {
 }
 
 impl From<f64> for Order {
-    /// Keeps the order of numbers. Both zeros are one place, and NaN is [`Order::LAST`].
+    /// Converts a number, preserving the numeric order. `0.0` and `-0.0` are equal, and NaN becomes [`Order::LAST`].
     fn from(number: f64) -> Order {
         if number.is_nan() {
             return Order::LAST;

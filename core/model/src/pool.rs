@@ -1,4 +1,4 @@
-//! Pools: the ranges that pods get addresses from.
+//! Address pools: the ranges from which pods get their addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,108 +10,104 @@ use crate::{Cidr, Family, NodeName};
 /// The size of the smallest block whose first two addresses and last address are reserved. Pods get every address of a
 /// smaller block.
 pub const MIN_BLOCK_ADDRESSES: u128 = 4;
-/// The fewest addresses a pool may have.
+/// Minimum number of addresses in a pool.
 pub const MIN_POOL_ADDRESSES: u128 = 16;
-/// The most reservations a pool may have.
+/// Maximum number of block reservations in a pool.
 pub const MAX_RESERVATIONS: usize = 5_000;
 
-/// Why a range and a block size are not a pool.
+/// The reason why a pool definition is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum PoolError {
     /// The range has too few addresses.
     #[error("pool {cidr} is too small: it has {have} addresses, a pool needs at least {MIN_POOL_ADDRESSES}")]
     TooSmall {
-        /// The range.
+        /// The pool's range.
         cidr: Cidr,
-        /// Its addresses.
+        /// The number of addresses in the range.
         have: u128,
     },
-    /// No pod can have addresses there.
+    /// The range overlaps a special-purpose range that pods cannot use.
     #[error("pool {cidr} overlaps the {what} range {special}; use another range")]
     Special {
-        /// The range.
+        /// The pool's range.
         cidr: Cidr,
-        /// The range with a meaning of its own.
+        /// The special-purpose range that the pool overlaps.
         special: &'static str,
-        /// Which.
+        /// The purpose of that range, such as "loopback".
         what: &'static str,
     },
     /// A block would be larger than the pool, or too small to hold a pod.
     #[error("block size {block_size} does not fit pool {cidr}: use a prefix length from {min} to {max}")]
     BlockSize {
-        /// The range.
+        /// The pool's range.
         cidr: Cidr,
-        /// The refused prefix length.
+        /// The rejected prefix length.
         block_size: u8,
         /// Shortest prefix allowed.
         min: u8,
         /// Longest prefix allowed.
         max: u8,
     },
-    /// A range is named as a block, and is none of the pool's.
+    /// A range that was given as a block is not one of the pool's blocks.
     #[error(
         "{key} {block} is not a block of pool {cidr}: expected a /{block_size} within it, such as {cidr_first}"
     )]
     NoBlock {
-        /// Where it is written.
+        /// The configuration key that has the invalid value.
         key: &'static str,
-        /// What is written.
+        /// The invalid value.
         block: Cidr,
-        /// The pool.
+        /// The pool's range.
         cidr: Cidr,
-        /// The prefix length of its blocks.
+        /// The prefix length of the pool's blocks.
         block_size: u8,
-        /// Its first block.
+        /// The pool's first block, shown as an example.
         cidr_first: Cidr,
     },
-    /// The first block is behind the last.
+    /// `firstBlock` comes after `lastBlock`.
     #[error("firstBlock {first} is after lastBlock {last}; swap them")]
     Backwards {
-        /// The first.
         first: Cidr,
-        /// The last.
         last: Cidr,
     },
-    /// Two nodes for one block.
+    /// A block has two reservations.
     #[error("block {block} is reserved twice, for {one} and {other}; remove one")]
     ReservedTwice {
-        /// The block.
         block: Cidr,
-        /// One node.
+        /// The node of the first reservation.
         one: NodeName,
-        /// The other, or the same again.
+        /// The node of the second reservation. It may be the same node.
         other: NodeName,
     },
-    /// Too many reservations.
+    /// The pool has more than [`MAX_RESERVATIONS`] reservations.
     #[error("{0} reservations; a pool has at most {MAX_RESERVATIONS}")]
     TooManyReservations(usize),
 }
 
-/// A block that only one node may have.
+/// A block that is reserved for one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Reservation {
-    /// The node, by name: whoever has that name, whatever its id.
+    /// The node's name. The reservation applies to any node with this name, regardless of its ID.
     pub node: NodeName,
-    /// The block.
     pub block: Cidr,
 }
 
 /// Which pods of this node get addresses from a pool.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PoolAccess {
-    /// All pods. The node has a block ready for them.
+    /// All pods. The node keeps a block allocated for them in advance.
     #[default]
     All,
-    /// Pods of selected namespaces, and pods that ask for the pool.
+    /// Pods in selected namespaces, and pods that request the pool.
     Selected,
-    /// Pods that ask for the pool.
+    /// Only pods that request the pool.
     Asking,
     /// No pod.
     Nobody,
 }
 
-/// Ranges of which no pod can have an address (RFC 6890).
+/// Special-purpose ranges that pods cannot use (RFC 6890).
 const SPECIAL: [(&str, &str); 7] = [
     ("0.0.0.0/8", "reserved"),
     ("127.0.0.0/8", "loopback"),
@@ -122,12 +118,12 @@ const SPECIAL: [(&str, &str); 7] = [
     ("ff00::/8", "multicast"),
 ];
 
-/// A range that pods get addresses from, cut into blocks of one size.
+/// A range of pod addresses, divided into blocks of equal size.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Pool {
     cidr: Cidr,
-    /// None where the pool leaves it to the network.
+    /// The prefix length of a block. `None` if the pool uses the network's default.
     #[serde(skip_serializing_if = "Option::is_none")]
     block_size: Option<u8>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -136,7 +132,7 @@ pub struct Pool {
     last_block: Option<Cidr>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty", serialize_with = "as_list")]
     reservations: BTreeMap<Cidr, NodeName>,
-    /// The same the other way round: thousands of nodes may have one each, and are looked for one by one.
+    /// The reverse index of `reservations`. Thousands of nodes may each have a reservation, so lookups by node must be fast.
     #[serde(skip)]
     reserved_for: BTreeMap<NodeName, BTreeSet<Cidr>>,
     #[serde(skip)]
@@ -144,11 +140,11 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// The pool of this range, cut into blocks with a prefix of `block_size` bits; unless given /24 or /64,
-    /// or two bits more than the range where that is longer.
+    /// Creates a pool whose blocks have the prefix length `block_size`. The default is /24 for IPv4 and /64 for IPv6, or the
+    /// range's prefix length plus 2 if that is longer.
     ///
     /// # Errors
-    /// When the range has under [`MIN_POOL_ADDRESSES`] or a block does not fit into it.
+    /// Fails if the range has fewer than [`MIN_POOL_ADDRESSES`] addresses, or if a block does not fit into it.
     pub fn new(cidr: Cidr, block_size: Option<u8>) -> Result<Pool, PoolError> {
         if cidr.size() < MIN_POOL_ADDRESSES {
             return Err(PoolError::TooSmall { cidr, have: cidr.size() });
@@ -168,7 +164,7 @@ impl Pool {
         Pool::with_blocks_up_to(cidr, block_size, cidr.family().bits())
     }
 
-    /// Returns true if its blocks are too small to reserve addresses for their node and for a gateway.
+    /// Returns true if the pool's blocks are too small to reserve addresses for the node and for a gateway.
     pub fn has_small_blocks(&self) -> bool {
         self.block_size() > self.family().bits() - 2
     }
@@ -189,18 +185,18 @@ impl Pool {
         }
     }
 
-    /// The same with blocks of this size, if the pool leaves that to the network. If they do not fit, or with None, they have the
-    /// size that [`Pool::new`] gives.
+    /// Applies the network's default block size, unless the pool specifies its own. If `block_size` is `None` or does not fit
+    /// the range, the default of [`Pool::new`] is used.
     #[must_use]
     pub fn sized(self, block_size: Option<u8>) -> Pool {
         let fitting = block_size.filter(|_| Pool::new(self.cidr, block_size).is_ok());
         Pool { block_size: self.block_size.or(fitting).or(Some(self.block_size())), ..self }
     }
 
-    /// The same, if pods can have its addresses.
+    /// Checks that pods can use the pool's addresses, and returns the pool.
     ///
     /// # Errors
-    /// When some of them mean something else.
+    /// Fails if the pool overlaps a special-purpose range, such as loopback or multicast.
     pub fn usable(self) -> Result<Pool, PoolError> {
         let cidr = self.cidr;
         let is_in = |special: &str| special.parse().is_ok_and(|special: Cidr| special.overlaps(&cidr));
@@ -210,11 +206,10 @@ impl Pool {
         }
     }
 
-    /// The same, of which nodes are only given the blocks from the first to the last, both of them too. Reserved blocks
-    /// may lie outside.
+    /// Restricts allocation to the blocks from `first` to `last`, inclusive. Reserved blocks may lie outside these bounds.
     ///
     /// # Errors
-    /// When one is no block of the pool, or the first is behind the last.
+    /// Fails if a bound is not a block of the pool, or if `first` comes after `last`.
     pub fn between(self, first: Option<Cidr>, last: Option<Cidr>) -> Result<Pool, PoolError> {
         for (key, block) in [("firstBlock", first), ("lastBlock", last)] {
             block.map_or(Ok(()), |block| self.check_block(key, block))?;
@@ -227,10 +222,11 @@ impl Pool {
         Ok(Pool { first_block: first, last_block: last, ..self })
     }
 
-    /// The same with blocks that only one node each may have.
+    /// Adds reservations to the pool. Each reserves one block for one node.
     ///
     /// # Errors
-    /// When one is no block of the pool, when one is reserved twice, or when there are over [`MAX_RESERVATIONS`].
+    /// Fails if a reserved range is not a block of the pool, if a block is reserved twice, or if there are more than
+    /// [`MAX_RESERVATIONS`] reservations.
     pub fn reserving(mut self, reservations: Vec<Reservation>) -> Result<Pool, PoolError> {
         if reservations.len() > MAX_RESERVATIONS {
             return Err(PoolError::TooManyReservations(reservations.len()));
@@ -245,18 +241,18 @@ impl Pool {
         Ok(self)
     }
 
-    /// The same, for these pods of this node.
+    /// Sets which pods of this node get addresses from the pool.
     #[must_use]
     pub fn with_access(self, access: PoolAccess) -> Pool {
         Pool { access, ..self }
     }
 
-    /// Which pods of this node get addresses from it.
+    /// Returns which pods of this node get addresses from the pool.
     pub fn access(&self) -> PoolAccess {
         self.access
     }
 
-    /// Whether no pod of this node gets an address from it.
+    /// Returns true if no pod of this node gets an address from the pool.
     pub fn is_closed(&self) -> bool {
         self.access == PoolAccess::Nobody
     }
@@ -270,60 +266,59 @@ impl Pool {
         Err(PoolError::NoBlock { key, block, cidr, block_size, cidr_first })
     }
 
-    /// The whole range.
+    /// Returns the pool's whole range.
     pub fn cidr(&self) -> Cidr {
         self.cidr
     }
 
-    /// The prefix length of a block in bits.
+    /// Returns the prefix length of a block.
     pub fn block_size(&self) -> u8 {
         self.block_size.unwrap_or_else(|| usual_size(&self.cidr))
     }
 
-    /// The family.
     pub fn family(&self) -> Family {
         self.cidr.family()
     }
 
-    /// How many blocks there are.
+    /// Returns the number of blocks in the pool.
     pub fn blocks(&self) -> u128 {
         self.cidr.parts(self.block_size())
     }
 
-    /// Whether the range is one of this pool's blocks.
+    /// Returns true if the range is one of this pool's blocks.
     pub fn has_block(&self, block: &Cidr) -> bool {
         self.cidr.covers(block) && block.length() == self.block_size()
     }
 
-    /// The first and the last block that nodes are given without a reservation, counted from the pool's beginning.
+    /// Returns the indexes of the first and the last block that nodes can get without a reservation.
     pub fn common(&self) -> (u128, u128) {
         let at = |block: &Cidr| self.at(block.first());
         (self.first_block.as_ref().map_or(0, at), self.last_block.as_ref().map_or(self.blocks() - 1, at))
     }
 
-    /// The block that an address is in, counted from the pool's beginning; 0 if it is in none.
+    /// Returns the index of the block that contains an address, or 0 if the address is outside the pool.
     fn at(&self, address: std::net::IpAddr) -> u128 {
         let host_bits = u32::from(self.family().bits() - self.block_size());
         self.cidr.position(address).and_then(|position| position.checked_shr(host_bits)).unwrap_or(0)
     }
 
-    /// The reserved blocks, in order, each with its node.
+    /// Returns the reserved blocks in ascending order, each with its node.
     pub fn reservations(&self) -> impl Iterator<Item = (&Cidr, &NodeName)> {
         self.reservations.iter()
     }
 
-    /// The blocks that are reserved for a node, in order.
+    /// Returns the blocks that are reserved for a node, in ascending order.
     pub fn reserved_for(&self, node: &NodeName) -> impl Iterator<Item = &Cidr> {
         self.reserved_for.get(node).into_iter().flatten()
     }
 
-    /// The node that a block is reserved for.
+    /// Returns the node for which a block is reserved.
     pub fn reserved(&self, block: &Cidr) -> Option<&NodeName> {
         self.reservations.get(block)
     }
 
-    /// Whether a node may have a block of this pool: it is reserved for that node, or for nobody and within the bounds. Of a
-    /// closed pool it may have none.
+    /// Returns true if a node may use a block of this pool. The block must be reserved for that node, or be unreserved and
+    /// between `firstBlock` and `lastBlock`. Always false for a closed pool.
     pub fn serves(&self, block: &Cidr, node: &NodeName) -> bool {
         let is_common = || {
             let (first, last) = self.common();
@@ -334,7 +329,7 @@ impl Pool {
     }
 }
 
-/// The prefix length of blocks where nobody says it.
+/// Returns the default prefix length of the blocks of a range.
 fn usual_size(cidr: &Cidr) -> u8 {
     let usual = match cidr.family() {
         Family::Ipv4 => 24,
@@ -343,7 +338,7 @@ fn usual_size(cidr: &Cidr) -> u8 {
     usual.max(cidr.length() + 2)
 }
 
-/// As people write it.
+/// Serializes reservations as a list of `{node, block}`, the form used in manifests.
 fn as_list<S: Serializer>(reservations: &BTreeMap<Cidr, NodeName>, to: S) -> Result<S::Ok, S::Error> {
     to.collect_seq(reservations.iter().map(|(block, node)| Reservation { node: node.clone(), block: *block }))
 }
@@ -375,7 +370,7 @@ impl<'de> Deserialize<'de> for Pool {
             reservations: Vec<Reservation>,
         }
         let written = Written::deserialize(from)?;
-        // Blocks that are named have the size of all.
+        // Without `blockSize`, the size is taken from a block in `firstBlock`, `lastBlock` or `reservations`.
         let reserved = written.reservations.iter().map(|reservation| reservation.block);
         let mut named = written.first_block.into_iter().chain(written.last_block).chain(reserved);
         let named_size = named.find(|block| written.cidr.covers(block)).map(|block| block.length());

@@ -10,7 +10,7 @@ use thiserror::Error;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProtocolNumber(pub u8);
 
-/// The text is neither the name nor the number of a protocol.
+/// The error for text that is neither the name nor the number of a protocol.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{0:?} is not a protocol: write tcp, udp, sctp, icmp or a number from 0 to 255")]
 pub struct InvalidProtocol(String);

@@ -6,11 +6,12 @@ use serde::{Deserialize, Serialize};
 
 /// The label with the name of a container's Service.
 pub const SERVICE_LABEL: &str = "tartan.dev/service";
-/// The label with the ports of that Service.
+/// The label with the ports of a container's Service.
 pub const SERVICE_PORTS_LABEL: &str = "tartan.dev/ports";
-/// Maximum length of these labels' values. A longer value is reported as invalid.
+/// Maximum length of the value of a Service label. A longer value is reported as invalid.
 const MAX_LABEL_BYTES: usize = 2048;
-/// Compose writes these labels into the images that it builds, and then also sets them on containers.
+/// The prefix of Compose's labels. They never count as inherited from the image: Compose writes them into the images that it
+/// builds, but also sets them on containers.
 const COMPOSE_PREFIX: &str = "com.docker.compose.";
 
 /// What Services need to know about a container, beyond its labels and its health.
@@ -43,7 +44,8 @@ pub enum ServiceState {
 pub struct ServiceDeclaration {
     pub name: String,
     pub ports: String,
-    /// When the Service's first container was added, in milliseconds since the Unix epoch. Later ones copy it.
+    /// The time when the Service's first container was added, in milliseconds since the Unix epoch. Later containers copy this
+    /// value.
     pub since_ms: u64,
 }
 

@@ -1,4 +1,5 @@
-//! The sleeve: the tunnel that agents carry packets in themselves, and what protects them.
+//! Types for the sleeve, the userspace UDP tunnel between agents: endpoints, keys, ciphers and the overhead of each tunnel
+//! type.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,47 +10,45 @@ use thiserror::Error;
 use crate::name::shorten;
 use crate::{Family, NotServed, Port};
 
-/// Bytes of a frame's header before the packet that it carries.
+/// Size in bytes of the sleeve's frame header, which precedes the encapsulated packet.
 const FRAME_HEADER: u32 = 22;
-/// Bytes of the tag that proves a sealed frame's origin.
+/// Size in bytes of the authentication tag of an encrypted frame.
 const TAG: u32 = 16;
 
-/// A node's end of the sleeve, as it publishes it.
+/// The sleeve (userspace tunnel) endpoint that a node publishes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SleeveEnd {
-    /// The UDP port that its agent receives frames at.
+    /// The UDP port on which the node's agent receives frames.
     pub port: Port,
-    /// The public half of its key; `None` if the node cannot encrypt, for example for lack of a password.
+    /// The node's public key. `None` if the node cannot encrypt, for example because it has no password.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<PublicKey>,
 }
 
 impl SleeveEnd {
-    /// The port of the sleeve unless the configuration names another.
+    /// The default UDP port of the sleeve.
     pub const PORT: Port = Port::new(8473).unwrap();
-    /// The largest super-packet whose frames all leave by one call, in bytes. Where pods' interfaces have it as `gso_max_size`, a
-    /// stream costs a tenth less CPU.
+    /// Size in bytes of the largest GSO packet whose frames can all be sent with one system call. Setting it as `gso_max_size`
+    /// on pod interfaces reduces the CPU cost of a stream by a tenth.
     pub const GSO_MAX_SIZE: u32 = 60_000;
 }
 
-/// The public half of the key by which a node proves who it is (X25519, RFC 7748), written as 64 hexadecimal digits.
+/// The public key that authenticates a node (X25519, RFC 7748), written as 64 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct PublicKey([u8; 32]);
 
-/// A text that is no public key.
+/// The error for text that is not a valid public key.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{0:?} is not a public key: expected 64 hexadecimal digits")]
 pub struct NoPublicKey(String);
 
 impl PublicKey {
-    /// The key of these bytes.
     pub const fn from_bytes(bytes: [u8; 32]) -> PublicKey {
         PublicKey(bytes)
     }
 
-    /// The bytes of the key.
     pub const fn bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -99,16 +98,16 @@ impl fmt::Debug for PublicKey {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Cipher {
-    /// AES-256-GCM: the fastest where processors have instructions for AES.
+    /// AES-256-GCM: the fastest cipher on processors with AES instructions.
     Aes256Gcm,
-    /// ChaCha20-Poly1305 (RFC 8439): the fastest where they have none.
+    /// ChaCha20-Poly1305 (RFC 8439): the fastest cipher on processors without AES instructions.
     ChaCha20Poly1305,
-    /// XSalsa20-Poly1305, the secretbox of NaCl, as Weave has it: much slower than the others.
+    /// XSalsa20-Poly1305 (NaCl's secretbox), which Weave uses. Much slower than the other ciphers.
     Secretbox,
 }
 
 impl Cipher {
-    /// All of them, the usual one first.
+    /// All ciphers, starting with the default.
     pub const ALL: [Cipher; 3] = [Cipher::Aes256Gcm, Cipher::ChaCha20Poly1305, Cipher::Secretbox];
 
     const fn as_str(self) -> &'static str {
@@ -149,8 +148,8 @@ impl fmt::Display for Cipher {
 }
 
 impl Family {
-    /// Bytes that the sleeve adds to a packet on an underlay of this family: the headers of IP, UDP and its frame, and the tag
-    /// of a sealed one.
+    /// Returns the bytes that the sleeve adds to a packet on an underlay of this family: the IP, UDP and frame headers, plus
+    /// the authentication tag if the frame is encrypted (`is_sealed`).
     pub const fn sleeve_overhead(self, is_sealed: bool) -> u32 {
         let tag = if is_sealed { TAG } else { 0 };
         self.ip_header() + 8 + FRAME_HEADER + tag
@@ -168,12 +167,12 @@ impl Family {
         }
     }
 
-    /// Bytes that VXLAN in IPsec ESP with AES-GCM adds to a packet on an underlay of this family and MTU. ESP pads what it
-    /// encrypts to words of four bytes (RFC 4303, section 2.4; RFC 4106, section 5).
+    /// Returns the bytes that VXLAN inside IPsec ESP with AES-GCM adds to a packet, on an underlay of this family and MTU. ESP
+    /// pads the encrypted data to a multiple of four bytes (RFC 4303, section 2.4; RFC 4106, section 5).
     pub const fn sealed_vxlan_overhead(self, underlay: u32) -> u32 {
-        // Behind the IP header: SPI and sequence number, initialization vector, and the tag at the end.
+        // Unencrypted part: IP header, SPI and sequence number, initialization vector, and the trailing authentication tag.
         let outer = self.ip_header() + 8 + 8 + TAG;
-        // UDP, VXLAN and Ethernet headers, and behind the packet the length of the padding and the next header.
+        // Encrypted part: UDP, VXLAN and Ethernet headers, and the ESP trailer (pad length and next header).
         let inner = 8 + 8 + 14 + 2;
         outer + inner + underlay.saturating_sub(outer) % 4
     }

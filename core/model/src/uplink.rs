@@ -1,4 +1,5 @@
-//! The interface to the other nodes: what is known of it, and how people name it.
+//! The uplink, which is the interface that leads to other nodes: its properties, and the ways to select it in the
+//! configuration.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -13,100 +14,100 @@ use crate::{AddressError, Cidr, IfName, InterfaceAddress, Mtu};
 /// The interface that carries traffic between nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Uplink {
-    /// Its name.
     pub name: IfName,
-    /// Its MTU in bytes.
     pub mtu: Mtu,
-    /// The node's addresses on it, the best one of each family.
+    /// The node's best address of each family on this interface.
     pub addresses: Vec<InterfaceAddress>,
-    /// What the other nodes shall use instead, at most one a family.
+    /// The addresses that other nodes must use instead of `addresses`, at most one per family.
     pub public_addresses: Vec<IpAddr>,
-    /// It takes default routes for IPv6 from router advertisements (RFC 4861), or did before this node forwarded.
+    /// True if the interface accepts IPv6 default routes from router advertisements (RFC 4861), or did so before forwarding was
+    /// enabled on this node.
     pub accepts_routers: bool,
-    /// It drops IPv4 packets whose answers would leave by another link (ip-sysctl: rp_filter), or did before us.
+    /// True if the interface uses strict reverse path filtering (ip-sysctl: rp_filter), or did so before Tartan changed the
+    /// setting. It then drops IPv4 packets whose replies would leave through another interface.
     pub is_strict: bool,
-    /// The link that a new node would choose. This one stays in use as long as it works.
+    /// The interface that a new node would choose instead. The current uplink stays in use as long as it works.
     #[serde(skip)]
     pub preferred: Option<IfName>,
-    /// A default route led to it, and no configuration names it.
+    /// True if the interface was chosen because of a default route, and is not named in the configuration.
     pub by_default_route: bool,
 }
 
-/// Another link of the node, with routers that speak BGP.
+/// An additional interface of the node that leads to BGP routers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RouterLink {
-    /// Its name.
     pub name: IfName,
-    /// The node's addresses on it, at most one of each family.
+    /// The node's addresses on this interface, at most one per family.
     pub addresses: Vec<InterfaceAddress>,
 }
 
-/// How the uplink is chosen. A link with a name of ours is never it.
+/// How the uplink is chosen. An interface whose name is reserved for Tartan is never chosen.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum UplinkChoice {
-    /// The link of the default route with the lowest metric, of IPv4 if there is one, else of IPv6.
+    /// The interface of the default route with the lowest metric. IPv4 is preferred to IPv6.
     DefaultRoute,
-    /// The link with this address of a Kubernetes Node. If there is none, or if the node already works by another link, it is
-    /// [`UplinkChoice::DefaultRoute`].
+    /// The interface that has this address from the Kubernetes Node object. Falls back to [`UplinkChoice::DefaultRoute`] if no
+    /// interface has the address, or if the node already uses another uplink.
     OfNode(IpAddr),
-    /// The link of this name.
+    /// The interface with this name.
     Named(IfName),
-    /// The first link with an address whose name fits: the shortest name, of equally long ones the first by letters.
+    /// The first interface that has an address and whose name matches the pattern. Names are ordered by length, then
+    /// alphabetically.
     Like(IfPattern),
-    /// The first such link that has an address in this range; that address is taken for its family.
+    /// The first interface that has an address in this range, in the same order as for `Like`. That address becomes the node's
+    /// address of its family.
     Holding(Cidr),
-    /// The link by which the kernel would send to this address.
+    /// The interface through which the kernel would route packets to this address.
     Reaching(IpAddr),
 }
 
-/// Why no link is as chosen.
+/// The reason why no interface qualifies as the uplink.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum NoUplink {
-    /// Nothing was looked at yet.
+    /// The node's interfaces have not been read yet.
     #[error("the node's interfaces have not been read yet")]
     Unseen,
-    /// No default route by a link that could be it.
+    /// No default route uses an interface that could be the uplink.
     #[error("no default route uses an interface that is up; add one, or name the interface: interface = …")]
     DefaultRoute,
-    /// No link of the name.
+    /// No interface has the configured name.
     #[error("there is no interface {0}; bring it up or name another one: interface = …")]
     Absent(IfName),
-    /// The link is down.
+    /// The configured interface is down.
     #[error("interface {0} is down; bring it up or name another one: interface = …")]
     Down(IfName),
-    /// The name is one of our own.
+    /// The configured name is reserved for Tartan's own interfaces.
     #[error("interface {0} has a name that is reserved for Tartan; name another one: interface = …")]
     Ours(IfName),
-    /// The link has no address.
+    /// The interface has no usable address.
     #[error(
         "interface {0} has no address that other nodes can reach; add one or name another: interface = …"
     )]
     NoAddress(IfName),
-    /// The link has not the address that the configuration names.
+    /// The interface does not have the configured address.
     #[error(
         "interface {link} does not have the address {address}; add it or change the setting: address = …"
     )]
     OtherAddress {
-        /// The link.
         link: IfName,
-        /// The address.
+        /// The configured address.
         address: IpAddr,
     },
-    /// No link whose name fits.
+    /// No interface name matches the pattern.
     #[error("no interface that is up and has an address matches {0}; change the pattern: interface = …")]
     Unlike(IfPattern),
-    /// No link with an address in the range.
+    /// No interface has an address in the range.
     #[error("no interface that is up has an address in {0}; change the range: interface = …")]
     NotIn(Cidr),
-    /// No way to the address.
+    /// There is no route to the `can-reach` address.
     #[error("the kernel has no route to {0}; use another address: interface = can-reach=…")]
     Unreachable(IpAddr),
-    /// The address is this node's.
+    /// The `can-reach` address belongs to this node.
     #[error("{0} is this node's own address; use a remote address: interface = can-reach=…")]
     Own(IpAddr),
 }
 
-/// A pattern of interface names as the shell has them (glob(7)): `*`, `?`, `[abc]`, `[a-c]`, `[!abc]`.
+/// A shell-style pattern for interface names (glob(7)): `*`, `?`, `[abc]`, `[a-c]`, `[!abc]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IfPattern {
     text: String,
@@ -121,33 +122,33 @@ enum Part {
     Just(u8),
 }
 
-/// Why a text is no pattern.
+/// The reason why an interface name pattern is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum PatternError {
-    /// It is longer than any pattern of 15 bytes needs.
+    /// The pattern is longer than 64 bytes, which is more than is needed to match names of at most 15 bytes.
     #[error("the pattern {0}… is longer than 64 bytes")]
     Long(String),
-    /// A set is not closed, or empty.
+    /// A character set in brackets is empty or not closed.
     #[error("the pattern {0} has a [ without its ]; write it as in en[op]*")]
     Open(String),
-    /// A byte that no name has.
+    /// The pattern contains a byte that is invalid in interface names.
     #[error("the pattern {0} has a character that is invalid in interface names")]
     Character(String),
 }
 
-/// Why a text does not name an uplink.
+/// The reason why a value of the `interface` setting is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ChoiceError {
-    /// No name.
+    /// The interface name is invalid.
     #[error(transparent)]
     Name(#[from] crate::NameError),
-    /// No pattern.
+    /// The pattern is invalid.
     #[error(transparent)]
     Pattern(#[from] PatternError),
-    /// No range.
+    /// The address range is invalid.
     #[error(transparent)]
     Range(#[from] AddressError),
-    /// No address.
+    /// The value after `can-reach=` is not an IP address.
     #[error("{0} is not an IP address; write it as in can-reach=192.0.2.1")]
     Address(String),
 }
@@ -155,18 +156,19 @@ pub enum ChoiceError {
 impl IfPattern {
     const MAX: usize = 64;
 
-    /// Whether a name is as the pattern says.
+    /// Returns true if the name matches the pattern.
     pub fn fits(&self, name: &IfName) -> bool {
         fits(&self.parts, name.as_str().as_bytes())
     }
 
-    /// Whether a text could only be a pattern.
+    /// Returns true if the text contains a wildcard character, so that it must be parsed as a pattern.
     fn is_one(text: &str) -> bool {
         text.contains(['*', '?', '['])
     }
 }
 
-/// Goes back to the last `*` only: what an earlier one could take, that one can, too.
+/// Returns true if `name` matches the pattern. Backtracking to the last `*` is enough, because it can match anything that an
+/// earlier `*` could.
 fn fits(parts: &[Part], name: &[u8]) -> bool {
     let (mut at, mut byte) = (0, 0);
     let mut again = None;
@@ -223,7 +225,7 @@ impl FromStr for IfPattern {
     }
 }
 
-/// What stands between `[` and `]`; a `]` right behind the `[` is one of them.
+/// Parses a character set up to the closing `]`. A `]` directly after the `[` is a member of the set.
 fn set(bytes: &mut std::str::Bytes<'_>) -> Option<Part> {
     let mut inside = Vec::new();
     loop {

@@ -1,4 +1,4 @@
-//! A node's end of the path `wireguard`.
+//! A node's endpoint for the `wireguard` path.
 
 use serde::{Deserialize, Serialize};
 

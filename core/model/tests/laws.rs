@@ -1,4 +1,4 @@
-//! Laws of the nouns: text forms, arithmetic of ranges, addresses made of ids.
+//! Property tests of the model's types: text forms, address range arithmetic, and MAC addresses derived from IDs.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -19,7 +19,7 @@ use tartan_model::{
     ObjectName, Path, PodName, Pool, PoolError, Vni,
 };
 
-/// Text, value, text and value again; through `Display` and through JSON.
+/// Checks that a value survives a round trip through text, both with `Display` and with JSON.
 fn round_trip<T>(value: &T) -> Result<(), TestCaseError>
 where
     T: FromStr<Err: Debug> + Display + Debug + PartialEq + Serialize + DeserializeOwned,
@@ -31,7 +31,8 @@ where
     Ok(())
 }
 
-/// What is accepted is printed as it was written, up to the spelling of numbers; what is refused says so briefly.
+/// Checks that parsing does not panic, that an accepted value prints as text that parses again, and that an error message is
+/// short.
 fn never_panics<T: FromStr<Err: Display> + Display>(text: &str) -> Result<(), TestCaseError> {
     match text.parse::<T>() {
         Ok(value) => prop_assert!(value.to_string().parse::<T>().is_ok()),
@@ -73,7 +74,7 @@ fn any_cidr() -> impl Strategy<Value = Cidr> {
         .prop_map(|(address, length)| Cidr::containing(address, length).unwrap())
 }
 
-/// Two ranges that often have to do with each other.
+/// Generates two ranges that usually overlap.
 fn two_cidrs() -> impl Strategy<Value = (Cidr, Cidr)> {
     let within = any_cidr().prop_flat_map(|whole| {
         let bits = whole.family().bits();
@@ -122,7 +123,7 @@ proptest! {
         all_never_panic(&text)?;
     }
 
-    /// The same with the characters that get far into a parser.
+    /// Uses only characters that occur in addresses, so that the input gets deep into the parsers.
     #[test]
     fn parsers_never_panic_on_what_looks_right(text in "[0-9a-f:./+ x%-]{0,45}") {
         all_never_panic(&text)?;
@@ -152,7 +153,7 @@ proptest! {
     }
 }
 
-/// A range as two numbers: the first and the last address.
+/// Returns a range's family, and its first and last address as numbers.
 fn plain(cidr: &Cidr) -> (Family, u128, u128) {
     let (family, rest) = (cidr.family(), u32::from(cidr.family().bits() - cidr.length()));
     let first = number(cidr.first());
@@ -202,7 +203,7 @@ proptest! {
         }
         let (family, first, last) = plain(&range);
         let width = Cidr::containing(range.first(), length).map(|part| plain(&part).2 - first).unwrap();
-        // Width and parts are one less than their count, which may be 2^128.
+        // `width` and `final_part` are each one less than the real count, because the count may be 2^128.
         let final_part = (last - first).checked_shr(u32::from(bits - length)).unwrap_or(0);
         prop_assert_eq!(range.parts(length), final_part.saturating_add(1));
         for position in [0, at, at.min(final_part), at & final_part, final_part] {
@@ -271,7 +272,7 @@ fn bounds_and_reservations_of_a_pool() {
     assert!(serves("10.0.5.0/24", "n2") && !serves("10.0.5.0/24", "n1"), "reserved within the bounds");
     assert!(serves("10.0.0.0/24", "n1") && !serves("10.0.0.0/24", "n2"), "reserved outside the bounds");
     assert!(!serves("10.0.6.0/24", "n1") && !serves("10.0.3.0/24", "n1"), "outside the bounds");
-    assert!(!serves("10.0.4.0/25", "n1") && !serves("10.1.4.0/24", "n1"), "no block of it");
+    assert!(!serves("10.0.4.0/25", "n1") && !serves("10.1.4.0/24", "n1"), "not a block of the pool");
     let wrong = [
         (r#", "firstBlock": "10.0.4.0/25""#, "firstBlock 10.0.4.0/25 is not a block of pool 10.0.0.0/16"),
         (r#", "lastBlock": "10.1.4.0/24""#, "expected a /24 within it, such as 10.0.0.0/24"),
@@ -299,7 +300,7 @@ fn a_pool_may_leave_the_size_of_its_blocks_to_the_network() {
         let pool: Pool = serde_json::from_str(&format!(r#"{{"cidr": "10.0.0.0/16"{more}}}"#)).unwrap();
         pool.sized(Some(size)).block_size()
     };
-    assert_eq!((sized("", 26), sized("", 15), sized("", 31)), (26, 24, 24), "where it fits");
+    assert_eq!((sized("", 26), sized("", 15), sized("", 31)), (26, 24, 24), "the network's size applies only if it fits");
     assert_eq!(sized(r#", "blockSize": 25"#, 26), 25);
     assert_eq!(sized(r#", "lastBlock": "10.0.4.0/28""#, 26), 28);
     assert_eq!(sized(r#", "reservations": [{"node": "n1", "block": "10.0.4.0/27"}]"#, 26), 27);

@@ -1,4 +1,4 @@
-//! How a node reaches each of its peers, and how large packets may be on the way.
+//! Selects the path by which a node reaches each of its peers, and computes the MTU of that path.
 
 mod mtu;
 mod reason;
@@ -10,7 +10,7 @@ use tartan_model::{Family, IfName, InterfaceAddress, Mtu, Node, Path, PathFault,
 pub use mtu::{Payload, path_mtu, pod_mtu};
 pub use reason::{Carrier, Families, Reason};
 
-/// Both ends of a way between two nodes, on the network that connects them.
+/// The two endpoints of a path on the underlay, which is the network that connects the nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Underlay {
     /// The family of both addresses.
@@ -21,47 +21,45 @@ pub struct Underlay {
     pub remote: IpAddr,
 }
 
-/// The way to a peer for packets of one family.
+/// The result of selecting a path to a peer, for packets of one address family.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PathSelection {
-    /// The best path that works; if packets are lost on all that there are, the best of those.
+    /// The best path that works. If all possible paths lose packets, this is the best of them.
     pub selected: Option<SelectedPath>,
-    /// The other paths that packets are lost on: they may work again.
+    /// The unselected paths that currently lose packets. They are still probed, because they may recover.
     pub retried: Vec<SelectedPath>,
-    /// The better paths, all where none works, each with its reason.
+    /// The paths that rank above the selected one, each with the reason for its rejection. Lists all paths if none is selected.
     pub rejected: Vec<RejectedPath>,
 }
 
-/// A path that can be taken.
+/// A usable path to a peer, with its underlay addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SelectedPath {
-    /// The path.
     pub path: Path,
-    /// Its ends.
     pub underlay: Underlay,
 }
 
-/// A path that is not taken.
+/// A path that is not used, with the reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RejectedPath {
-    /// The path.
     pub path: Path,
-    /// Why.
     pub reason: Reason,
 }
 
-/// What is known of a path beside what the two nodes publish.
+/// The measured state of a path, which complements the information that the two nodes publish.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PathState {
-    /// Which packets are lost on it, if some are.
+    /// The kind of packet loss on the path, if any.
     pub fault: Option<PathFault>,
-    /// The largest packet between pods that it carries whole, in bytes, if that is less than the nodes' links would take.
+    /// The size in bytes of the largest pod packet that the path carries unfragmented. Set only if it is less than the MTUs of
+    /// the nodes' interfaces would allow.
     pub mtu: Option<Mtu>,
 }
 
-/// The way to a peer for packets of a family: the first of `paths` (best first) that works. `against` gives what speaks against
-/// a path that the nodes' addresses allow. If all those lose packets, the first of them is selected: a node that is down
-/// must not be without a way once it is back.
+/// Selects the path to a peer for packets of one family: the first working path in `paths`, which is ordered best first.
+///
+/// For each path that the nodes' addresses allow, `against` returns the reason not to use it, if any. If all possible paths
+/// lose packets, one of them is selected anyway, so that a peer that is down is reachable as soon as it returns.
 pub fn choose(
     own: &Node,
     peer: &Node,
@@ -70,7 +68,7 @@ pub fn choose(
     against: impl Fn(&SelectedPath) -> Option<Reason>,
 ) -> PathSelection {
     let mut rejected = Vec::new();
-    // Each with how many were rejected before it.
+    // The paths that lose packets, each with its index in `rejected`.
     let mut faulty: Vec<(usize, SelectedPath)> = Vec::new();
     for path in paths.iter().copied() {
         let ends = match path {
@@ -122,13 +120,13 @@ pub fn are_on_link(own: &Node, peer: &Node, pods: Family) -> bool {
     same_link(own, peer, pods).is_ok()
 }
 
-/// The VXLAN device of a network on an underlay of this family: `tartan.<vni>` or `tart6.<vni>`.
+/// Returns the name of a network's VXLAN device: `tartan.<vni>` on an IPv4 underlay, `tart6.<vni>` on IPv6.
 pub fn vxlan_device(vni: Vni, underlay: Family) -> IfName {
     let name = match underlay {
         Family::Ipv4 => format!("tartan.{vni}"),
         Family::Ipv6 => format!("tart6.{vni}"),
     };
-    #[allow(clippy::expect_used, reason = "7 bytes and the 8 digits of the largest VNI are the 15 allowed")]
+    #[allow(clippy::expect_used, reason = "a 7-byte prefix and a VNI of up to 8 digits fit in 15 bytes")]
     name.parse().expect("a VXLAN device's name fits")
 }
 
@@ -142,11 +140,11 @@ fn both_sleeves(own: &Node, peer: &Node) -> Result<(), Reason> {
     without.map_or(Ok(()), |node| Err(Reason::NoSleeve { node: node.name.clone() }))
 }
 
-/// Both ends of a tunnel: on the first family (IPv4 first) in which both nodes have an address of their own, as others
-/// see it. Nodes behind the same router use their own addresses.
+/// Returns the endpoints of a tunnel between two nodes. Uses the first family (IPv4, then IPv6) in which the nodes have
+/// different externally visible addresses. Nodes behind the same NAT router use their private addresses.
 ///
 /// # Errors
-/// When there is no such family, or both nodes name one address.
+/// Fails if the nodes have no address family in common, or if both publish the same address.
 pub fn tunnel_ends(own: &Node, peer: &Node) -> Result<Underlay, Reason> {
     let mut same = None;
     for family in Family::ALL {
@@ -184,7 +182,8 @@ fn are_on_one_side(own: &Node, peer: &Node, family: Family) -> bool {
         [ours, theirs] if ours == theirs => true,
         _ if are_known_neighbors(own, peer, family) => true,
         [Some(_), Some(_)] => false,
-        // The other node may not have been observed from outside, or it may be the router itself.
+        // Only one node is known to be behind NAT. The other may not have been observed from outside yet, or may be the NAT
+        // router itself.
         _ => own
             .nat(family)
             .or(peer.nat(family))
@@ -193,7 +192,8 @@ fn are_on_one_side(own: &Node, peer: &Node, family: Family) -> bool {
     is_one_side && here.address() != there.address()
 }
 
-/// Returns true if gossip has shown that observed NAT is not between two nodes, as with cloud machines that share a private network.
+/// Returns true if gossip has shown that the two nodes see each other without address translation, even though they are behind
+/// NAT. Cloud machines that share a private network are an example.
 pub fn are_known_neighbors(own: &Node, peer: &Node, family: Family) -> bool {
     let is_seen_directly = |node: &Node, by: &Node| match node.nat(family) {
         Some(nat) => nat.neighbors.contains(&by.id),
@@ -202,7 +202,8 @@ pub fn are_known_neighbors(own: &Node, peer: &Node, family: Family) -> bool {
     is_seen_directly(own, peer) && is_seen_directly(peer, own)
 }
 
-/// VXLAN sends to a fixed port and does not reply to the source port, so it passes only NAT that was set up for it.
+/// Rejects VXLAN if NAT was observed between the nodes. VXLAN sends to a fixed port and does not reply to the source port, so
+/// it only passes NAT that was configured for it.
 fn without_observed_nat(own: &Node, peer: &Node, ends: Underlay) -> Result<Underlay, Reason> {
     match observed_nat(own, peer, ends.family) {
         Some(reason) => Err(reason),
@@ -216,8 +217,8 @@ fn observed_nat(own: &Node, peer: &Node, family: Family) -> Option<Reason> {
         .then(|| Reason::ObservedNat { behind: node.name.clone(), address: nat.address })
 }
 
-/// Both ends on one link, of the packets' own family if there are such, as what both nodes publish tells: each must find
-/// the other's address in the network of its own.
+/// Returns the nodes' addresses on a shared link, preferring the family of the pods' packets. Based on the published addresses:
+/// each node's address must be in the other node's subnet.
 fn same_link(own: &Node, peer: &Node, pods: Family) -> Result<Underlay, Reason> {
     let mut first = None;
     for family in next_hops(pods) {
@@ -239,8 +240,8 @@ fn same_link(own: &Node, peer: &Node, pods: Family) -> Result<Underlay, Reason> 
     }))
 }
 
-/// The families of next hops that Linux takes for packets of one: IPv4 also by IPv6 (RTA_VIA, RFC 5549), not the other
-/// way round.
+/// Returns the next-hop families that Linux accepts for packets of a family. IPv4 packets can use an IPv6 next hop (RTA_VIA,
+/// RFC 5549), but IPv6 packets cannot use an IPv4 next hop.
 fn next_hops(pods: Family) -> &'static [Family] {
     match pods {
         Family::Ipv4 => &[Family::Ipv4, Family::Ipv6],

@@ -1,4 +1,4 @@
-//! How large packets between pods may be.
+//! MTU calculation for traffic between pods.
 
 use tartan_model::{Family, Mtu, Node, Path};
 
@@ -7,17 +7,18 @@ use crate::SelectedPath;
 /// What a tunnel carries, which decides how many bytes it adds to a packet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Payload {
-    /// It is encrypted.
+    /// True if the payload is encrypted.
     pub is_sealed: bool,
-    /// It has an Ethernet header, as the frames of a segment over all nodes have. VXLAN always carries that.
+    /// True if the payload includes an Ethernet header, as in a layer 2 segment that spans all nodes. VXLAN always carries that
+    /// header.
     pub is_frame: bool,
 }
 
-/// Bytes of an Ethernet header.
+/// Size of an Ethernet header in bytes.
 const ETHERNET_HEADER: u32 = 14;
 
-/// The MTU of a node's pods in bytes: what fits into the widest encapsulation that any peer may be reached by on one of
-/// these paths, or the fixed one where that is smaller.
+/// Returns the MTU of a node's pods: the node's MTU minus the largest encapsulation overhead of any of `paths`. Returns the
+/// configured MTU `fixed` instead if that is smaller.
 pub fn pod_mtu(own: &Node, paths: &[Path], payload: Payload, fixed: Option<Mtu>) -> Mtu {
     let widest = own.address(Family::Ipv6).map_or(Family::Ipv4, Family::of);
     let overheads = paths.iter().map(|path| overhead(*path, widest, own.mtu, payload));
@@ -25,7 +26,7 @@ pub fn pod_mtu(own: &Node, paths: &[Path], payload: Payload, fixed: Option<Mtu>)
     fixed.map_or(fitting, |fixed| fixed.min(fitting))
 }
 
-/// The largest packet between pods of two nodes in bytes, as far as both ends of a path tell.
+/// Returns the MTU between the pods of two nodes on a path, based on the MTUs that the two nodes publish.
 pub fn path_mtu(own: &Node, peer: &Node, reached: &SelectedPath, payload: Payload) -> Mtu {
     let underlay = own.mtu.min(peer.mtu);
     underlay.less(overhead(reached.path, reached.underlay.family, underlay, payload))
@@ -37,7 +38,7 @@ fn overhead(path: Path, family: Family, underlay: Mtu, Payload { is_sealed, is_f
         Path::Vxlan if is_sealed => family.sealed_vxlan_overhead(underlay.into()),
         Path::Vxlan => family.vxlan_overhead(),
         Path::WireGuard => family.wireguard_overhead(),
-        // What is relayed may be fragmented, so that a relay on the way makes no packet smaller.
+        // Relayed packets may be fragmented, so a relay does not reduce the MTU any further.
         Path::Sleeve | Path::Relay => {
             family.sleeve_overhead(is_sealed) + if is_frame { ETHERNET_HEADER } else { 0 }
         }

@@ -1,4 +1,4 @@
-//! Why a path to a peer is not taken.
+//! The reasons for rejecting a path to a peer.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -6,160 +6,145 @@ use std::net::IpAddr;
 use tartan_model::{Cidr, Code, Family, NetworkName, Node, NodeName, PathFault};
 use thiserror::Error;
 
-/// Why a path to a peer is not taken.
+/// The reason why a path to a peer is not used.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Reason {
-    /// No family in which both nodes have an address.
+    /// The two nodes have no address family in common.
     #[error("no common address family: this node has {own}, {peer} has {theirs}")]
     NoCommonFamily {
-        /// What this node has.
+        /// This node's address families.
         own: Families,
-        /// The peer.
         peer: NodeName,
-        /// What the peer has.
+        /// The peer's address families.
         theirs: Families,
     },
-    /// Both nodes name the same address, as machines behind one NAT do.
+    /// Both nodes publish the same address, as machines behind the same NAT do.
     #[error(
         "{peer} advertises this node's own address {address}; give each node a unique address, or choose another \
          interface with the setting `interface`"
     )]
     SameAddress {
-        /// The peer.
         peer: NodeName,
-        /// The address.
         address: IpAddr,
     },
-    /// Two other nodes have one public address, and the NAT has only one behind its tunnel's port.
+    /// Two other nodes have the same public address, and NAT can forward the tunnel's port to only one of them.
     #[error(
         "{peer} and {other} both have the public address {address}; give each node a unique public address"
     )]
     SharedAddress {
-        /// The peer.
         peer: NodeName,
-        /// The other node.
+        /// The other node with the same public address.
         other: NodeName,
-        /// The address.
         address: IpAddr,
     },
-    /// What would be sent to the peer would go to pods.
+    /// The peer's address lies in a pod pool, so packets for the peer would be routed to pods.
     #[error("its address {address} is in pool {pool} of network {network}")]
     InPool {
-        /// The peer's address.
         address: IpAddr,
-        /// The pool.
         pool: Cidr,
         /// The pool's network.
         network: NetworkName,
     },
-    /// Next hops of the packets' family, or of one that can carry them, are not there.
+    /// The nodes share no address family that can serve as a next hop for the pods' packets.
     #[error(
         "{pods} packets need a next hop in an address family that both nodes have: this node has {own}, {peer} has \
          {theirs}"
     )]
     NoNextHop {
-        /// The packets' family.
+        /// The address family of the pods' packets.
         pods: Family,
-        /// What this node has.
+        /// This node's address families.
         own: Families,
-        /// The peer.
         peer: NodeName,
-        /// What the peer has.
+        /// The peer's address families.
         theirs: Families,
     },
-    /// A router is between.
+    /// The peer is on another subnet, so there is a router between the nodes.
     #[error("{peer} is not on this node's subnet: its address {address} is not in {link}")]
     OtherLink {
-        /// The peer.
         peer: NodeName,
-        /// Its address.
+        /// The peer's address.
         address: IpAddr,
-        /// The network of this node's link.
+        /// This node's subnet.
         link: Cidr,
     },
-    /// This node is on the peer's link only as this node sees it.
+    /// The peer is in this node's subnet, but this node is not in the peer's subnet.
     #[error(
         "{peer} does not consider this node to be on its subnet: {address} is not in {link}; give both addresses the \
          same prefix length"
     )]
     OneSided {
-        /// The peer.
         peer: NodeName,
         /// This node's address.
         address: IpAddr,
-        /// The network of the peer's link.
+        /// The peer's subnet.
         link: Cidr,
     },
-    /// One of them is behind a NAT that the other is not behind.
+    /// One node is behind a NAT router, and the other is not behind the same router.
     #[error(
         "{behind} has the public address {address} through NAT, so the two nodes may not share a layer 2 network"
     )]
     Nat {
         /// The node behind NAT.
         behind: NodeName,
-        /// Its public address.
+        /// That node's public address.
         address: IpAddr,
     },
-    /// Other nodes have observed NAT between the two, which only the sleeve passes.
+    /// Other nodes have observed NAT between the two nodes. Only the sleeve (userspace tunnel) can traverse it.
     #[error("{behind} is behind NAT at {address}")]
     ObservedNat {
         /// The node behind NAT.
         behind: NodeName,
-        /// The outside address of its router.
+        /// The external address of that node's NAT router.
         address: IpAddr,
     },
-    /// NAT blocks the sleeve. It is tried again all the time.
+    /// NAT blocks the sleeve (userspace tunnel). The path is retried continuously.
     #[error("{}", blocked_by_nat(peer, *is_encrypted))]
     BlockedByNat {
-        /// The peer.
         peer: NodeName,
         /// True if traffic to the peer is encrypted.
         is_encrypted: bool,
     },
-    /// A node's agent does not carry packets itself.
+    /// One of the two nodes does not run the sleeve (userspace tunnel).
     #[error(
         "{node} is not running the userspace tunnel (sleeve); upgrade it, or check on that node: tartan status"
     )]
     NoSleeve {
-        /// The node, which may be this one.
+        /// The node without a sleeve. It may be this node.
         node: NodeName,
     },
-    /// No node between the two could pass packets on.
+    /// No other node can relay packets between the two nodes.
     #[error("no node can relay traffic to {peer}: {cause}")]
     NoRelay {
-        /// The peer.
         peer: NodeName,
-        /// Why not.
+        /// The reason why no relay is available.
         cause: String,
     },
-    /// Packets are lost on it. It is tried again all the time.
+    /// The path loses packets. It is retried continuously.
     #[error("{peer} {fault}; {} between the nodes", remedy(fault, carrier))]
     Fault {
-        /// The peer.
         peer: NodeName,
-        /// Which packets.
+        /// The kind of packet loss.
         fault: PathFault,
-        /// What a firewall would have to let pass.
+        /// The traffic that a firewall must allow for this path to work.
         carrier: Carrier,
     },
-    /// Traffic to the peer is encrypted, and this path cannot do that.
+    /// Traffic to the peer must be encrypted, and this path does not support encryption.
     #[error("this path is unencrypted, and traffic to {peer} must be encrypted")]
     NotEncrypted {
-        /// The peer.
         peer: NodeName,
     },
-    /// The two have no keys.
+    /// The two nodes have no encryption keys for each other.
     #[error("no encryption keys for {peer}: {cause}")]
     NoKeys {
-        /// The peer.
         peer: NodeName,
-        /// Why not.
+        /// The reason why there are no keys.
         cause: String,
     },
-    /// One of the kernels cannot encrypt VXLAN.
+    /// The kernel of one of the two nodes cannot encrypt VXLAN with IPsec.
     #[error("IPsec is unavailable: {cause}")]
     NoIpsec {
-        /// Why not.
+        /// The reason why IPsec is unavailable.
         cause: String,
     },
     /// One of the two nodes publishes no WireGuard device.
@@ -172,21 +157,21 @@ pub enum Reason {
     },
 }
 
-/// What carries the packets of a path between the nodes.
+/// The kind of traffic that a path puts on the network between the nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Carrier {
-    /// The pods' packets as they are.
+    /// The pods' packets, without encapsulation.
     Pods,
-    /// The pods' packets as they are, through routers.
+    /// The pods' packets, without encapsulation, forwarded by routers.
     RoutedPods,
     /// UDP datagrams to this port.
     Udp(u16),
-    /// The same as IPsec encrypts them, which hides the port.
+    /// UDP datagrams encrypted with IPsec ESP, which hides the port.
     Esp,
 }
 
 impl Reason {
-    /// A stable word for programs.
+    /// Returns the stable, machine-readable code of this reason.
     pub fn code(&self) -> Code {
         match self {
             Reason::NoCommonFamily { .. } => Code::NoCommonAddressFamily,
@@ -240,17 +225,15 @@ impl fmt::Display for Carrier {
     }
 }
 
-/// The families that a node has an underlay address of.
+/// The address families in which a node has an underlay address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Families {
-    /// An IPv4 address.
     pub ipv4: bool,
-    /// An IPv6 address.
     pub ipv6: bool,
 }
 
 impl Families {
-    /// The families of a node's underlay addresses.
+    /// Returns the families of a node's underlay addresses.
     pub fn of(node: &Node) -> Families {
         let has = |family| node.address(family).is_some();
         Families { ipv4: has(Family::Ipv4), ipv6: has(Family::Ipv6) }

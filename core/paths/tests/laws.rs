@@ -1,4 +1,4 @@
-//! Laws and plain cases of how nodes reach each other.
+//! Property tests and example-based tests of path selection.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -43,7 +43,7 @@ fn node(name: &str, mtu: u32, addresses: &[&str]) -> Node {
     }
 }
 
-/// Chooses by what the two publish alone.
+/// Selects a path based only on what the two nodes publish, without any measured faults.
 fn choose(own: &Node, peer: &Node, paths: &[Path], pods: Family) -> PathSelection {
     tartan_paths::choose(own, peer, paths, pods, |_| None)
 }
@@ -67,7 +67,7 @@ fn direct(own: &Node, peer: &Node, pods: Family) -> Option<IpAddr> {
     choose(own, peer, &ROUTE, pods).selected.map(|reached| reached.underlay.remote)
 }
 
-/// On two links of each family, with two prefix lengths.
+/// Generates a node on one of two subnets per family. IPv4 addresses have one of two prefix lengths.
 fn any_node() -> impl Strategy<Value = Node> {
     let v4 = (1u8..4, 0u8..2, prop_oneof![Just(24u8), Just(16)]);
     let v4 = prop::option::of(v4.prop_map(|(last, net, length)| {
@@ -101,7 +101,7 @@ fn any_paths() -> impl Strategy<Value = Vec<Path>> {
 }
 
 proptest! {
-    /// Both choose one path, and what each sends to is what the other is known by there.
+    /// Both nodes select the same path, and each sends to the address that the other node has on that path.
     #[test]
     fn reach_is_symmetric(a in any_node(), b in any_node(), paths in any_paths(), pods in family()) {
         let (there, back) = (choose(&a, &b, &paths, pods).selected, choose(&b, &a, &paths, pods).selected);
@@ -139,7 +139,7 @@ Path::Vxlan | Path::WireGuard | Path::Sleeve | Path::Relay => node.outer_address
         prop_assert_eq!(underlay(&a, &b).map(|found| found.0), expected);
     }
 
-    /// What is sent there without a tunnel comes to that node, and its answer to this one.
+    /// On the `direct` path, each node is in the other's subnet, so both requests and replies arrive without a tunnel.
     #[test]
     fn a_direct_peer_is_in_the_network_of_both(a in any_node(), b in any_node(), pods in family()) {
         if let Some(reached) = choose(&a, &b, &ROUTE, pods).selected {
@@ -276,14 +276,14 @@ fn behind_nat_the_public_address_counts() {
         "n2 has the public address 203.0.113.2 through NAT, so the two nodes may not share a layer 2 network";
     assert_eq!(reason(&n1, &n2, &ROUTE, Family::Ipv4), format!("direct: {nat}"));
     assert_eq!(reason(&n2, &n1, &ROUTE, Family::Ipv4), format!("direct: {nat}"));
-    // Behind one router they meet at their own addresses.
+    // Nodes behind the same NAT router use their private addresses.
     assert_eq!(underlay(&n2, &n3), Some((Family::Ipv4, ip("172.30.0.2"), ip("172.30.0.3"))));
     assert_eq!(direct(&n2, &n3, Family::Ipv4), n3.address(Family::Ipv4));
 }
 
 #[test]
 fn observed_nat_rules_out_vxlan_only_between_its_two_sides() {
-    // A node's own address, its router's, and whether the other node has seen it at its own address.
+    // The tuple holds a node's own address, its NAT router's address, and whether the other node has seen it without NAT.
     let make = |(own, router, is_seen): (&str, &str, bool)| {
         let node = node("n1", 1500, &[own]);
         let neighbors = is_seen.then_some(node.id).into_iter().collect();
@@ -321,7 +321,8 @@ fn no_allowed_path_is_no_way() {
     assert_eq!(choose(&n1, &n1, &[], Family::Ipv4), nothing);
 }
 
-/// By IPsec's own sums (ip-xfrm(8), seen on Linux 6.1) and the frames of the sleeve.
+/// The expected MTUs come from the kernel's own IPsec calculation (ip-xfrm(8), observed on Linux 6.1) and from the sleeve's
+/// frame format.
 #[test]
 fn encryption_takes_room() {
     let mtu = |bytes: u32| Mtu::try_from(bytes).unwrap();
@@ -331,7 +332,7 @@ fn encryption_takes_room() {
     let sleeve = |node, payload| pod_mtu(node, &[Path::Sleeve], payload, None);
     assert_eq!([sleeve(&v4, PLAIN), sleeve(&v4, SEALED)], [mtu(1450), mtu(1434)]);
     assert_eq!([sleeve(&v6, PLAIN), sleeve(&v6, SEALED)], [mtu(1430), mtu(1414)]);
-    // With an Ethernet header, which VXLAN has in any case.
+    // Carrying an Ethernet header reduces the sleeve's MTU, but not that of VXLAN, which always has this header.
     let frame = Payload { is_frame: true, ..SEALED };
     assert_eq!([sleeve(&v4, frame), pod_mtu(&v4, &TUNNEL, frame, None)], [mtu(1420), mtu(1416)]);
 }

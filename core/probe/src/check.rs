@@ -6,13 +6,13 @@ use std::time::Duration;
 use crate::search::MtuSearch;
 use crate::{Flight, Flights, Moment, PATIENCE, Probe, ProbeKind, ProbeTarget, Reply};
 
-/// The number of probes that must be lost before a size counts as not passing.
+/// The number of probes of one size that must be lost to conclude that the size does not pass.
 const TRIES: u32 = 3;
-/// The same on a path that loses some small probes.
+/// Replaces [`TRIES`] on a path that also loses some small probes.
 const TRIES_IF_LOSSY: u32 = 10;
 /// Maximum number of small probes from which a path's loss is computed.
 const MAX_SAMPLES: usize = 20;
-/// With many paths, they share this number of samples.
+/// The total number of small probes for all paths. With many paths, each path gets fewer samples.
 const SAMPLE_BUDGET: usize = 1000;
 /// Maximum number of paths that are probed in one tick.
 const AT_ONCE: usize = 16;
@@ -22,13 +22,13 @@ const TICK: Duration = Duration::from_millis(10);
 /// The measurements of one path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckResult<T> {
-    /// The peer.
+    /// The caller's identifier for the peer.
     pub whose: T,
-    /// The path.
+    /// The measured path.
     pub target: ProbeTarget,
-    /// The shortest round trip of a small packet.
+    /// The shortest round-trip time of a small packet.
     pub small: Option<Duration>,
-    /// The round trip of the largest packet that should pass.
+    /// The round-trip time of a full-sized packet, which is the largest that should pass.
     pub full: Option<Duration>,
     /// The number of small probes that were sent. It is 0 if the check ended before this path's turn.
     pub sent: u32,
@@ -36,7 +36,7 @@ pub struct CheckResult<T> {
     pub lost: u32,
     /// The size of the largest packet that passed.
     pub path_mtu: Option<u16>,
-    /// If the path is silent, whether the peer answers at its underlay address. `None` if that was not tested.
+    /// If the path does not answer, whether the peer answers at its underlay address. `None` if that was not tested.
     pub host_answers: Option<bool>,
 }
 
@@ -44,9 +44,9 @@ pub struct CheckResult<T> {
 #[derive(Debug)]
 pub struct ConnectivityCheck<T> {
     paths: Vec<Measurement<T>>,
-    /// Each with the position of its path.
+    /// The probes in flight, each with the index of its path.
     flights: Flights<usize>,
-    /// The positions of the paths that may have something to send.
+    /// The indexes of the paths that may have a probe to send.
     ready: VecDeque<usize>,
     samples: u32,
 }

@@ -1,8 +1,9 @@
-//! Whom to probe when.
+//! The probe scheduler, which decides which peers to probe and when.
 //!
-//! Each second: up to [`BUSY`] peers with traffic, up to [`DIRECT`] of those whose traffic cannot be seen, up to [`DOWN`]
-//! of those that do not answer, and [`OTHERS`] of the rest, each kind in turn. What is in question is asked more often, [`QUESTIONS`] peers at most. So the cost has a bound
-//! whatever the number of peers.
+//! Each second, a round probes up to [`BUSY`] peers with traffic, [`DIRECT`] peers whose traffic cannot be observed, [`DOWN`]
+//! peers that do not answer, and [`OTHERS`] of the remaining peers. Each group is served round-robin. Suspect peers, whose
+//! health may be about to change, are probed more often, but at most [`QUESTIONS`] of them at a time. The cost is therefore
+//! bounded, regardless of the number of peers.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -19,60 +20,62 @@ use crate::{
     Sent, TargetReport,
 };
 
-/// How often a round of probes goes out.
+/// The interval between rounds of probes.
 const ROUND: Duration = Duration::from_secs(1);
-/// How often what is in question is asked.
+/// The interval between probes of a suspect peer, whose health may be about to change.
 const OFTEN: Duration = Duration::from_millis(200);
-/// Peers with traffic in a round.
+/// Maximum number of peers with traffic that are probed per round.
 const BUSY: usize = 16;
-/// Peers that are reached without VXLAN in a round: no counter tells which of them have traffic, so as many are asked
-/// as may have it. A probe and its answer, and the peer's own, cost 25 to 50 us, so these cost half a thousandth of a
-/// core or one; an idle agent may take two.
+/// Maximum number of peers reached without VXLAN that are probed per round. No counter shows which of them have traffic, so the
+/// limit is the same as for peers with traffic.
+///
+/// A probe, its reply and the peer's own probe cost 25 to 50 us, so these probes use 0.05 to 0.1% of a core. The budget of an
+/// idle agent is 0.2%.
 const DIRECT: usize = 16;
-/// Peers that do not answer in a round.
+/// Maximum number of unresponsive peers that are probed per round.
 const DOWN: usize = 8;
-/// Other peers in a round.
+/// Maximum number of other peers (idle or new) that are probed per round.
 const OTHERS: usize = 3;
-/// Peers in question at once; more wait for their turn.
+/// Maximum number of suspect peers that are probed at the short interval at the same time. Further suspect peers have to wait.
 const QUESTIONS: usize = 32;
-/// The loss of a path is measured only while fewer peers than this are in question, so that dead ones are still found quickly.
+/// Packet loss is measured only while there are fewer suspect peers than this, so that dead peers are still detected quickly.
 const WATCHED: usize = 16;
 /// The most store and mesh traffic that an idle node sends on its uplink in a second.
 const IDLE_UPLINK: Sent = Sent { packets: 10, bytes: 2500 };
-/// Peers that are known to have traffic.
+/// Maximum number of peers that are tracked as having traffic.
 const KNOWN_BUSY: usize = 256;
-/// How long a peer counts as one with traffic.
+/// How long a peer counts as busy after its traffic was last seen.
 const BUSY_FOR: Duration = Duration::from_secs(20);
 /// The most traffic that the kernel itself sends through idle tunnels in a second.
 const IDLE_TUNNELS: Sent = Sent { packets: 4, bytes: 600 };
-/// How long the trace of a probe in a way's counter of use is told apart from traffic's.
+/// If a path was last used within this time after a probe, the use is attributed to the probe and not to real traffic.
 const TRACE: Duration = Duration::from_millis(100);
-/// How long a late answer still counts.
+/// How long after sending a probe a late reply is still accepted.
 const LATE: Duration = Duration::from_secs(3);
-/// How long nobody has to be silent until a node is taken to be alone.
+/// A node counts as isolated if no peer has answered for this long.
 const ALONE: Duration = Duration::from_millis(2200);
-/// How long a new peer is left alone: it denies, and counts, probes of a node that it has not heard of yet.
+/// The delay before a new peer is first probed. A peer that has not learned of this node yet would deny the probes, and count
+/// them as denied.
 const ACQUAINTANCE: Duration = Duration::from_millis(250);
-/// How many peers are looked at, at most, to find [`OTHERS`].
+/// Maximum number of peers that are scanned per round to find the [`OTHERS`] idle peers to probe.
 const SEARCH: usize = 64;
 
-/// A way's health changed.
+/// A change in the health of a probe target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
-    /// The peer.
     pub peer: Peer,
-    /// What was known before.
+    /// The previous health.
     pub before: Health,
-    /// What is known now.
+    /// The target's current state.
     pub now: TargetReport,
 }
 
-/// What was done since the beginning.
+/// Probe counters since the engine was created.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Probes sent, IPv4 and IPv6.
+    /// The number of probes sent, as `[IPv4, IPv6]`.
     pub sent: [u64; 2],
-    /// Probes without an answer in time, IPv4 and IPv6.
+    /// The number of probes that timed out, as `[IPv4, IPv6]`.
     pub lost: [u64; 2],
 }
 
@@ -88,9 +91,9 @@ struct Turns {
 struct Ways {
     tracks: Box<[Track]>,
     paths: PeerPaths,
-    /// When it may be sent the first probe.
+    /// The earliest time at which the peer may be probed.
     ask_from: Moment,
-    /// When it was last sent a probe, or sent one.
+    /// The last time that a probe was sent to the peer or received from it.
     touched: Moment,
 }
 
@@ -99,7 +102,7 @@ impl Ways {
         self.paths.is_unreported || self.tracks.iter().any(Track::is_in_question)
     }
 
-    /// The health of the worst way that is in use.
+    /// Returns the worst health among the peer's targets that are in use.
     fn health(&self) -> Health {
         let in_use = self.tracks.iter().filter(|track| track.is_in_use());
         in_use.map(|track| track.health).max().unwrap_or(Health::Unknown)
@@ -114,29 +117,29 @@ impl Ways {
     }
 }
 
-/// The peers, what is known of the ways to them, and what is on its way.
+/// The probe scheduler. Tracks the peers, the health of the paths to them, and the probes in flight.
 #[derive(Debug, Default)]
 pub struct Engine {
     peers: BTreeMap<Peer, Ways>,
     remotes: BTreeMap<IpAddr, Peer>,
-    /// Each with its peer, and the path and remote address of its target.
+    /// The probes in flight, each with its peer, and the path and remote address of its target.
     flights: Flights<(Peer, Path, IpAddr)>,
-    /// Their nonces in the order of their sending, as they time out.
+    /// The send times and nonces of recent probes, oldest first, which is the order in which they time out.
     waiting: VecDeque<(Moment, u64)>,
-    /// Those in question, and when they are asked again.
+    /// The suspect peers, whose health may be about to change, each with the time of its next probe.
     questions: BTreeMap<Peer, Moment>,
     busy: BTreeMap<Peer, Moment>,
     down: BTreeMap<Peer, ()>,
-    /// Reached without VXLAN, in any network.
+    /// The peers that are reached without VXLAN in at least one network.
     direct: BTreeMap<Peer, ()>,
-    /// Never asked.
+    /// The peers that have a new target that has not been probed yet.
     fresh: BTreeMap<Peer, ()>,
-    /// The last of each kind that was asked.
+    /// The last peer that was probed in each group, for round-robin scheduling.
     turns: Turns,
     round_at: Moment,
-    /// Those with a path that will be used again, and when.
+    /// The peers with a recovering path, each with the time at which that path will be used again.
     returns: BTreeMap<Peer, Moment>,
-    /// What an earlier agent knew of the paths to peers that are still to be set.
+    /// Path faults restored from the previous agent process, for peers that have not been passed to [`Engine::set`] yet.
     remembered: BTreeMap<Peer, PeerPaths>,
     changes: Vec<Change>,
     path_changes: Vec<PathChange>,
@@ -146,33 +149,34 @@ pub struct Engine {
     needs_checksum: BTreeMap<Peer, ()>,
     tunnels: Meter,
     look_at: Moment,
-    /// When anybody answered last.
+    /// The time of the last reply from any peer.
     answered: Option<Moment>,
-    /// Until then all probes are full-sized.
+    /// Until this time, all probes are full-sized.
     full_until: Moment,
-    /// Until then probes on direct paths are full-sized, because the uplink carries traffic.
+    /// Until this time, probes on direct paths are full-sized, because the uplink carries traffic.
     uplink_busy_until: Moment,
-    /// Until then probes over VXLAN are full-sized. A probe can hide which peer the traffic went to.
+    /// Until this time, probes over VXLAN are full-sized for all peers, because a probe can hide which peer the traffic went
+    /// to.
     tunnels_busy_until: Moment,
     uplink: Meter,
 }
 
 impl Engine {
-    /// An engine that knows no peer.
+    /// Creates an engine without peers.
     pub fn new() -> Engine {
         Engine::default()
     }
 
-    /// Goes on with what an earlier agent knew: this path lost packets. It has to carry some until it is used again.
+    /// Restores a path fault that the previous agent process had detected. The path must pass probes before it is used again.
     pub fn remember(&mut self, peer: Peer, path: Path, fault: PathFault) {
         self.remembered.entry(peer).or_default().remember(path, fault);
     }
 
-    /// The ways to a peer, none if it is gone. What is known of those that stay is kept.
+    /// Sets the probe targets of a peer. An empty list removes the peer. Targets that already existed keep their state.
     pub fn set(&mut self, peer: Peer, lanes: Vec<ProbeTarget>, now: Moment) {
         let (mut old, paths, ask_from, touched) = match self.peers.remove(&peer) {
             Some(Ways { tracks, paths, ask_from, touched }) => (tracks.into_vec(), paths, ask_from, touched),
-            // An agent that has just started knows no way yet.
+            // An agent that has just started has no targets yet. Keep the restored faults until it does.
             None if lanes.is_empty() => return,
             None => {
                 let paths = self.remembered.remove(&peer).unwrap_or_default();
@@ -180,7 +184,7 @@ impl Engine {
             }
         };
         for Track { lane, .. } in &old {
-            // The address goes with the block, which another peer may have by now.
+            // The address belongs to a block, which may have moved to another peer in the meantime.
             if self.remotes.get(&lane.remote) == Some(&peer) {
                 self.remotes.remove(&lane.remote);
             }
@@ -224,7 +228,7 @@ impl Engine {
         self.returns.remove(peer);
     }
 
-    /// When [`Engine::tick`] is due.
+    /// Returns the time at which [`Engine::tick`] must be called next, or `None` if there are no peers.
     pub fn due(&self) -> Option<Moment> {
         if self.peers.is_empty() {
             return None;
@@ -240,7 +244,7 @@ impl Engine {
         self.flights.by_nonce.get(nonce).is_some_and(|flight| !flight.lost)
     }
 
-    /// What is due: counts what is lost, and gives the probes to send, in this order. `chance` makes nonces.
+    /// Counts timed-out probes as lost, and returns the probes to send now, in order. `chance` generates nonces.
     pub fn tick(&mut self, now: Moment, chance: &mut dyn FnMut() -> u64) -> Vec<Probe> {
         self.count_losses(now);
         let back = self.returns.iter().filter(|(_, at)| **at <= now).map(|(peer, _)| *peer);
@@ -249,7 +253,7 @@ impl Engine {
         }
         let mut chosen = BTreeSet::new();
         if now >= self.round_at {
-            // After a long sleep rounds are not made up for.
+            // Rounds that were missed during a long pause are skipped.
             self.round_at = now + ROUND;
             chosen.extend(self.round(now));
         }
@@ -257,7 +261,7 @@ impl Engine {
         chosen.into_iter().flat_map(|peer| self.ask(peer, now, chance)).collect()
     }
 
-    /// The peers of a round.
+    /// Selects the peers to probe in this round.
     fn round(&mut self, now: Moment) -> Vec<Peer> {
         self.busy.retain(|_, until| *until > now);
         let mut chosen: Vec<Peer> = turn(&self.busy, self.turns.busy).take(BUSY).collect();
@@ -280,7 +284,7 @@ impl Engine {
         chosen
     }
 
-    /// The next of those that nothing is known against.
+    /// Returns the next peers in round-robin order, at most `most`, that are not down, suspect or already chosen.
     fn others(&mut self, chosen: &[Peer], most: usize) -> Vec<Peer> {
         let mut others = Vec::new();
         for peer in turn(&self.peers, self.turns.others).take(SEARCH) {
@@ -308,7 +312,7 @@ impl Engine {
         let has_traffic = self.busy.contains_key(&peer) || now < self.full_until;
         for track in &mut ways.tracks {
             let path = track.lane.path;
-            // The fast path sends past the VXLAN device, so only the uplink counts its packets.
+            // The fast path bypasses the VXLAN device, so only the uplink counts its packets.
             let bypasses_device = path == Path::Direct || track.lane.vxlan.is_some();
             let wants_full = has_traffic
                 || bypasses_device && now < self.uplink_busy_until
@@ -358,22 +362,22 @@ impl Engine {
         self.full_until = self.round_at.max(now) + OFTEN;
     }
 
-    /// Takes the uplink's counters, at each round. Direct paths have no counters of their own, and most packets of the fast path
-    /// bypass those of the tunnels.
+    /// Records the uplink's transmit counters. Called once per round. Direct paths have no counters of their own, and most
+    /// packets of the fast path bypass the tunnels' counters.
     pub fn uplink_sent(&mut self, sent: Sent, now: Moment) {
         if self.uplink.exceeds(sent, IDLE_UPLINK) {
             self.uplink_busy_until = now + BUSY_FOR;
         }
     }
 
-    /// Records a probe of another node that came from this address.
+    /// Records a probe that was received from another node at the address `from`.
     pub fn heard(&mut self, from: IpAddr, echo: &Echo, now: Moment) {
         let Some(peer) = self.remotes.get(&from).copied() else { return };
         let is_it = |track: &Track| track.lane.remote == from && track.is_in_use();
         if let Some(ways) = self.peers.get_mut(&peer) {
             ways.touched = now;
             ways.paths.heard(echo.lossy, now);
-            // The kernel has answered it, by the path in use.
+            // The kernel has replied over the path in use. Record that reply, so that it is not mistaken for traffic.
             let by = ways.tracks.iter().find(|track| is_it(track));
             let length = by.filter(|_| echo.is_padded).map(|track| track.lane.full_length());
             self.uplink.add_probe(length);
@@ -436,7 +440,8 @@ impl Engine {
         }
     }
 
-    /// Puts a peer among those that are asked often, or that do not answer, as it is now.
+    /// Adds a peer to the sets that match its current state (down, direct, needs checksum, suspect), and removes it from the
+    /// others.
     fn file(&mut self, peer: &Peer, now: Moment) {
         let Some(ways) = self.peers.get(peer) else { return };
         let kinds = [
@@ -460,8 +465,8 @@ impl Engine {
         }
     }
 
-    /// What the devices have sent in all, at each round: whether it is worth looking at which peers have traffic. More
-    /// peers are looked at less often.
+    /// Records the total transmit counters of the tunnel devices. Called once per round. Returns true if the caller should now
+    /// check which peers have traffic. The more peers there are, the less often this check is requested.
     pub fn moved(&mut self, sent: Sent, now: Moment) -> bool {
         let has_traffic = self.tunnels.exceeds(sent, IDLE_TUNNELS);
         if has_traffic {
@@ -474,12 +479,13 @@ impl Engine {
         look
     }
 
-    /// Whether [`Engine::moved`] is to be told, before the tick.
+    /// Returns true if a round is due. The caller must then call [`Engine::moved`] before [`Engine::tick`].
     pub fn is_round_due(&self, now: Moment) -> bool {
         now >= self.round_at && !self.peers.is_empty()
     }
 
-    /// The way to this peer was last used at `at`: traffic, unless that was a probe.
+    /// Records that the path to a peer was last used at `at`. Marks the peer as having traffic, unless a probe explains that
+    /// use.
     pub fn used(&mut self, peer: Peer, at: Moment, now: Moment) {
         let Some(ways) = self.peers.get(&peer) else { return };
         let is_traffic = at > ways.touched + TRACE && now.saturating_sub(at) < BUSY_FOR;
@@ -488,50 +494,49 @@ impl Engine {
         }
     }
 
-    /// What changed since the last call, in order.
+    /// Returns the health changes since the last call, in order.
     pub fn take_changes(&mut self) -> Vec<Change> {
         std::mem::take(&mut self.changes)
     }
 
-    /// The paths that lose packets since the last call, or do not any more.
+    /// Returns the paths whose fault has appeared, changed or cleared since the last call.
     pub fn take_path_changes(&mut self) -> Vec<PathChange> {
         std::mem::take(&mut self.path_changes)
     }
 
-    /// Round trips since the last call.
+    /// Returns the round-trip times measured since the last call.
     pub fn take_samples(&mut self) -> Vec<Duration> {
         std::mem::take(&mut self.samples)
     }
 
-    /// What was done since the beginning.
     pub fn counters(&self) -> Counters {
         self.counters
     }
 
-    /// What is known of the ways to a peer that are in use; nothing of a peer that there is no way to.
+    /// Returns the state of each of a peer's targets that is in use. Empty for a peer without targets.
     pub fn report(&self, peer: &Peer) -> impl Iterator<Item = TargetReport> + '_ {
         let tracks = self.peers.get(peer).into_iter().flat_map(|ways| &ways.tracks);
         tracks.filter(|track| track.is_in_use()).map(Track::report)
     }
 
-    /// The health of a peer: that of its worst way that is in use.
+    /// Returns a peer's health, which is the worst health among its targets that are in use.
     pub fn health(&self, peer: &Peer) -> Health {
         self.peers.get(peer).map_or(Health::Unknown, Ways::health)
     }
 
-    /// The peers, each with the health of its worst way.
+    /// Returns all peers, each with its health.
     pub fn all(&self) -> impl Iterator<Item = (&Peer, Health)> {
         self.peers.keys().map(|peer| (peer, self.health(peer)))
     }
 
-    /// Whether nobody answers: somebody does not, and of the others nothing came for some rounds. Among many peers most
-    /// are not asked for a while, so what was known of them says nothing.
+    /// Returns true if this node seems isolated: at least one peer is down, and no peer has answered for a few rounds. The
+    /// stored health of the other peers is ignored, because in a large cluster most of them have not been probed recently.
     pub fn is_alone(&self, now: Moment) -> bool {
         let lately = self.answered.is_some_and(|answered| now.saturating_sub(answered) < ALONE);
         !lately && self.down().next().is_some()
     }
 
-    /// The peers that something is wrong with.
+    /// Returns the peers that are down or lose large packets.
     pub fn ill(&self) -> Vec<Peer> {
         let is_ill = |health| !matches!(health, Health::Works | Health::Unknown);
         self.all().filter(|(_, health)| is_ill(*health)).map(|(peer, _)| *peer).collect()
@@ -549,14 +554,14 @@ impl Engine {
         self.needs_checksum.keys()
     }
 
-    /// The peers that do not answer.
+    /// Returns the peers that do not answer.
     pub fn down(&self) -> impl Iterator<Item = &Peer> {
-        // Others only have another path that does not answer.
+        // `self.down` also contains peers for which only an unused path does not answer.
         self.down.keys().filter(move |peer| self.health(peer).is_down())
     }
 }
 
-/// Everybody once, beginning behind the one that was last.
+/// Iterates over all peers once, starting after `last` and wrapping around.
 fn turn<V>(map: &BTreeMap<Peer, V>, last: Option<Peer>) -> impl Iterator<Item = Peer> {
     let from = last.map_or(Bound::Unbounded, Bound::Excluded);
     let rest = last.map_or(Bound::Excluded(Peer::from_bytes([0; 16])), Bound::Included);

@@ -1,8 +1,8 @@
-//! Probes of the data path: which peers are probed when, and what their answers, or their silence, tell.
+//! Data path probing: schedules probes to peers, and derives the health of each path from replies and timeouts.
 //!
-//! An engine: time, answers, what the peers send of their own and which of them have traffic come in; probes to send and
-//! what is known of each way go out. It has no clock, no socket and no chance. What it costs does not grow with the
-//! number of peers: see the limits in [`Engine`].
+//! The inputs are the time, replies, the peers' own probes, and which peers have traffic. The outputs are the probes to send
+//! and the health of each target. The crate uses no clock, sockets or random numbers. The cost of probing does not grow with
+//! the number of peers: see the limits in [`Engine`].
 
 mod check;
 mod engine;
@@ -26,35 +26,33 @@ pub use paths::{PathChange, PathSet};
 pub use target::{Health, TargetReport};
 pub use traffic::Sent;
 
-/// How long an answer may take until its probe counts as lost. One that comes later still counts.
+/// The time after which an unanswered probe counts as lost. A reply that arrives later is still accepted.
 pub const PATIENCE: Duration = Duration::from_millis(500);
 
-/// A moment: the time since a fixed one before everything else.
+/// A point in time, expressed as the duration since a fixed starting point.
 pub type Moment = Duration;
 
-/// One way to a peer: through one network, in one family.
+/// A destination for probes: one path to a peer, in one network and one address family.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProbeTarget {
-    /// The network.
     pub network: NetworkName,
-    /// How its packets go.
     pub path: Path,
-    /// This node's own address in it.
+    /// This node's own address in the network.
     pub local: IpAddr,
-    /// The peer's own address in it: its kernel answers there.
+    /// The peer's own address in the network. The peer's kernel answers probes to it.
     pub remote: IpAddr,
     /// The largest packet in bytes that should pass.
     pub full: Mtu,
-    /// The device to send by, where another path is in use; None if this one is.
+    /// The device to send probes through if this path is not the one in use. `None` for the path in use.
     pub device: Option<IfName>,
-    /// The underlay addresses of this node and of the peer. If the path is silent, a ping between them tells a blocked port
-    /// from a dead link. `None` behind NAT, where the router would answer.
+    /// The underlay addresses of this node and of the peer. If the path does not answer, a ping between them distinguishes a
+    /// blocked port from a dead link. `None` behind NAT, where the router would answer.
     pub underlay: Option<(IpAddr, IpAddr)>,
     /// Set if the fast path may encapsulate packets on this path. They have no outer UDP checksum, so some probes have none either.
     pub vxlan: Option<VxlanHeaders>,
 }
 
-/// The headers with which packets cross VXLAN over IPv4.
+/// The header fields for encapsulating a packet in VXLAN over IPv4.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VxlanHeaders {
     /// This node's underlay address.
@@ -72,7 +70,7 @@ impl ProbeTarget {
         u16::try_from(u32::from(self.full)).unwrap_or(u16::MAX)
     }
 
-    /// Whether both are the same way, in use or not.
+    /// Returns true if both describe the same target, regardless of whether it is in use.
     fn is_same_way(&self, other: &ProbeTarget) -> bool {
         self.network == other.network
             && self.path == other.path
@@ -81,7 +79,7 @@ impl ProbeTarget {
             && self.full == other.full
     }
 
-    /// The family of its packets.
+    /// Returns the address family of the target's probes.
     pub fn family(&self) -> Family {
         Family::of(self.remote)
     }
@@ -90,7 +88,7 @@ impl ProbeTarget {
 /// The purpose of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ProbeKind {
-    /// The smallest packet, with its number among the small probes of its path.
+    /// The smallest packet. The value is its sequence number among the small probes of its path.
     Small(u32),
     /// The largest packet that should pass.
     Full,
@@ -105,17 +103,18 @@ enum ProbeKind {
 /// A probe to send: an echo request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Probe {
-    /// Where from.
+    /// The source address.
     pub local: IpAddr,
-    /// Where to.
+    /// The destination address.
     pub remote: IpAddr,
-    /// Its number on the wire, for those who look at packets there; it wraps, and no answer is told by it.
+    /// The ICMP sequence number, which is only an aid for reading packet captures. It wraps around, and is not used to match
+    /// replies.
     pub sequence: u16,
-    /// What only an answer to it can hold, and no other probe that is on its way.
+    /// A random value that the reply must echo. It is unique among the probes in flight.
     pub nonce: u64,
-    /// The length of the whole packet in bytes, its IP header included; None for as small as can be.
+    /// The length of the whole packet in bytes, including the IP header. `None` means the minimum size.
     pub length: Option<u16>,
-    /// The device to send it by; None to go by the routes.
+    /// The device to send the probe through. `None` means normal routing.
     pub device: Option<IfName>,
     /// The paths to the peer that lose packets as far as this node knows.
     pub lossy: PathSet,
@@ -123,16 +122,16 @@ pub struct Probe {
     pub vxlan: Option<VxlanHeaders>,
 }
 
-/// An answer to a probe.
+/// A reply to a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reply {
-    /// Who answers.
+    /// The source address of the reply.
     pub from: IpAddr,
     /// The probe's nonce.
     pub nonce: u64,
 }
 
-/// A probe that is on its way.
+/// A probe in flight.
 #[derive(Debug, Clone, Copy)]
 struct Flight<T> {
     whose: T,
@@ -142,8 +141,8 @@ struct Flight<T> {
     lost: bool,
 }
 
-/// Probes that are on their way, by their nonces: their numbers on the wire begin anew after 65,536, which is less than
-/// what hundreds of ways in tens of networks have on its way at once.
+/// The probes in flight, indexed by nonce. Sequence numbers cannot serve as the key: they wrap after 65,536, and hundreds of
+/// paths in tens of networks can have more probes than that in flight.
 #[derive(Debug)]
 struct Flights<T> {
     by_nonce: BTreeMap<u64, Flight<T>>,
@@ -157,7 +156,8 @@ impl<T> Default for Flights<T> {
 }
 
 impl<T> Flights<T> {
-    /// Registers a probe of a target, and returns it. `chance` becomes its nonce unless another probe has that.
+    /// Registers a probe for a target, and returns it. The random value `chance` becomes the nonce, and is incremented if
+    /// another probe already uses it.
     fn send(&mut self, whose: T, target: &ProbeTarget, kind: ProbeKind, now: Moment, chance: u64) -> Probe {
         let mut nonce = chance;
         while self.by_nonce.contains_key(&nonce) {
@@ -186,12 +186,12 @@ impl<T> Flights<T> {
         }
     }
 
-    /// Takes out the one that this is an answer to.
+    /// Removes and returns the probe that a reply belongs to.
     fn answered(&mut self, reply: &Reply) -> Option<Flight<T>> {
         self.by_nonce.get(&reply.nonce).filter(|flight| flight.remote == reply.from)?;
         self.by_nonce.remove(&reply.nonce)
     }
 }
 
-/// A peer, as far as probes go.
+/// A peer, identified by its node ID.
 type Peer = NodeId;

@@ -4,15 +4,16 @@
 const WINDOW: u32 = 50;
 /// After this many answered probes in a row, earlier losses are forgotten.
 pub(crate) const CLEAN: u32 = 25;
-/// The number of separate gaps from which a path counts as lossy. One gap, however long, is an outage and not loss.
+/// A path counts as lossy if it has at least this many separate runs of lost probes. A single run, however long, is an outage
+/// and not loss.
 const GAPS: u32 = 4;
-/// The least number of probes that a loss rate is computed from.
+/// Minimum number of probes that a loss rate is computed from.
 const MIN_SAMPLES: u32 = 10;
 
-/// The fate of the last probes, in the order in which they were sent.
+/// The outcomes of the most recent probes, in the order in which they were sent.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct LossWindow {
-    /// The number of the next probe.
+    /// The sequence number of the next probe.
     next: u32,
     /// Bit 0 is set if the newest probe was lost, bit 1 for the one before, and so on.
     lost: u64,
@@ -52,8 +53,8 @@ impl LossWindow {
         self.is_lossy
     }
 
-    /// Returns the percentage of lost probes. On a lossy path it counts from the oldest loss on, so that the time before the
-    /// fault does not dilute it.
+    /// Returns the percentage of lost probes. On a lossy path, only the probes since the oldest loss count, so that the time
+    /// before the fault does not lower the result.
     pub(crate) fn percent(&self) -> u8 {
         let samples =
             if self.is_lossy { (u64::BITS - self.lost.leading_zeros()).max(MIN_SAMPLES) } else { WINDOW };

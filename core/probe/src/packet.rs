@@ -1,44 +1,41 @@
-//! Echo requests and replies as they are on the wire (RFC 792, RFC 4443 section 4).
+//! The wire format of probes: ICMP echo requests and replies (RFC 792, RFC 4443 section 4).
 
 use tartan_model::Family;
 
 use crate::{PathSet, Probe};
 
-/// What our probes begin with, so that one can be told from other pings.
+/// The first bytes of a probe's payload, which distinguish Tartan's probes from other pings.
 const MAGIC: [u8; 8] = *b"tartan\0\x01";
-/// The ICMP header of an echo.
+/// Size of the ICMP echo header in bytes.
 const HEADER: usize = 8;
-/// The magic, the nonce, and a byte for the paths that lose packets.
+/// Size of a probe's payload in bytes: the magic, the nonce, and one byte for the set of paths that lose packets.
 const PAYLOAD: usize = 17;
 
-/// Whether it asks or answers.
+/// The type of an ICMP echo message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EchoKind {
-    /// It asks.
     Request,
-    /// It answers.
     Reply,
 }
 
-/// An echo of ours.
+/// A decoded Tartan probe, or the reply to one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Echo {
-    /// Whether it asks or answers.
     pub kind: EchoKind,
-    /// Who asked, among those of one node.
+    /// The ICMP identifier, which distinguishes different senders on one node.
     pub id: u16,
-    /// The probe's number.
+    /// The ICMP sequence number.
     pub sequence: u16,
     /// The probe's nonce.
     pub nonce: u64,
-    /// The paths between the two nodes that lose packets as far as the sender of a request knows. Release 0.1.0 says nothing,
-    /// which reads as none.
+    /// The paths between the two nodes that lose packets, according to the sender of the request. Release 0.1.0 does not send
+    /// this field, which decodes as the empty set.
     pub lossy: PathSet,
-    /// True if it is padded, to test large packets.
+    /// True if the message is padded, to test large packets.
     pub is_padded: bool,
 }
 
-/// Types of echoes: request, reply.
+/// Returns the ICMP types of an echo request and an echo reply.
 const fn types(family: Family) -> (u8, u8) {
     match family {
         Family::Ipv4 => (8, 0),
@@ -46,7 +43,7 @@ const fn types(family: Family) -> (u8, u8) {
     }
 }
 
-/// The bytes of the IP header that the kernel puts before it.
+/// Returns the size in bytes of the IP header that the kernel prepends.
 const fn ip_header(family: Family) -> usize {
     match family {
         Family::Ipv4 => 20,
@@ -54,7 +51,7 @@ const fn ip_header(family: Family) -> usize {
     }
 }
 
-/// The ICMP message of a probe. Of IPv6 the kernel fills in the checksum (RFC 3542, section 3.1).
+/// Encodes a probe as an ICMP message. For IPv6, the kernel fills in the checksum (RFC 3542, section 3.1).
 pub fn encode(probe: &Probe, id: u16) -> Vec<u8> {
     let family = Family::of(probe.remote);
     let whole = probe.length.map_or(0, usize::from).saturating_sub(ip_header(family));
@@ -73,7 +70,7 @@ pub fn encode(probe: &Probe, id: u16) -> Vec<u8> {
     message
 }
 
-/// What an ICMP message is, if it is an echo of ours; anything may come in.
+/// Decodes an ICMP message. Returns `None` unless it is a Tartan probe or a reply to one. The input is untrusted.
 pub fn decode(family: Family, message: &[u8]) -> Option<Echo> {
     let (request, reply) = types(family);
     let kind = match message.first()? {
@@ -105,7 +102,7 @@ pub fn echo_in_packet(packet: &[u8]) -> Option<Echo> {
     decode(family, packet.get(ip_header(family)..)?)
 }
 
-/// The internet checksum (RFC 1071).
+/// Computes the Internet checksum (RFC 1071).
 fn checksum(bytes: &[u8]) -> u16 {
     let mut sum = 0u32;
     for pair in bytes.chunks(2) {

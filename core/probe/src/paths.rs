@@ -1,7 +1,7 @@
-//! Which paths to a peer lose packets, by its targets and by what the peer itself reports.
+//! Determines which paths to a peer lose packets, from this node's probes and from the peer's own reports.
 //!
-//! A path is left at once, and used again only after it has carried packets for a while: the longer, the more often it
-//! failed lately.
+//! A faulty path is abandoned immediately. It is used again only after it has passed probes for a hold time, which grows with
+//! the number of recent failures.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,16 +11,17 @@ use tartan_model::{NodeId, Path, PathFault};
 use crate::target::Track;
 use crate::{Health, Moment};
 
-/// How long a path has to carry packets until it is used again.
+/// The initial hold time: how long a failed path must pass probes before it is used again.
 const FIRST_HOLD: Duration = Duration::from_secs(1);
-/// The longest such time.
+/// Maximum time that a failed path must pass probes before it is used again.
 const LONGEST_HOLD: Duration = Duration::from_secs(64);
-/// A path that fails again within this time is held for four times as long.
+/// If a path fails again within this time, its hold time is multiplied by four.
 const CALM: Duration = Duration::from_secs(300);
-/// How long a report of the peer counts. Of many peers each is asked, and reports, only now and then.
+/// How long a peer's report of lossy paths stays valid. In a large cluster, each peer is probed, and reports, only
+/// occasionally.
 const REPORTED: Duration = Duration::from_secs(60);
 
-/// The least change of a loss percentage that is reported.
+/// The smallest change of the loss percentage that is reported.
 const LOSS_STEP: u8 = 10;
 
 /// A set of paths.
@@ -28,17 +29,16 @@ const LOSS_STEP: u8 = 10;
 pub struct PathSet(u8);
 
 impl PathSet {
-    /// The set that these bits stand for.
+    /// Creates a set from its wire format, which has one bit per path.
     pub const fn from_bits(bits: u8) -> PathSet {
         PathSet(bits)
     }
 
-    /// One bit for each path, as probes carry them.
+    /// Returns the set as it is encoded in probes, with one bit per path.
     pub const fn bits(self) -> u8 {
         self.0
     }
 
-    /// Whether a path is in the set.
     pub const fn contains(self, path: Path) -> bool {
         self.0 & bit(path) != 0
     }
@@ -60,40 +60,38 @@ const fn bit(path: Path) -> u8 {
     }
 }
 
-/// A path to a peer has begun to lose packets, or carries them again.
+/// An event: a path to a peer has started to lose packets, or has recovered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PathChange {
-    /// The peer.
     pub peer: NodeId,
-    /// The path.
     pub path: Path,
-    /// Which packets are lost now; None if none are.
+    /// The current kind of packet loss. `None` if the path has recovered.
     pub fault: Option<PathFault>,
 }
 
-/// The paths to one peer.
+/// The fault state of all paths to one peer.
 #[derive(Debug, Default)]
 pub(crate) struct PeerPaths {
     records: BTreeMap<Path, Record>,
-    /// The paths that this node gets no whole answer through.
+    /// The paths on which this node's probes, or its full-sized probes, get no replies.
     lossy: PathSet,
-    /// Those of the peer, and when it reported them.
+    /// The lossy paths that the peer reported, and the time of that report.
     reported: Option<(PathSet, Moment)>,
-    /// The peer does not know of `lossy` yet.
+    /// True if the current value of `lossy` has not been sent to the peer yet.
     pub(crate) is_unreported: bool,
 }
 
 #[derive(Debug, Default)]
 struct Record {
     fault: Option<PathFault>,
-    /// Faults within [`CALM`] of each other, and the last.
+    /// The number of successive faults that were less than [`CALM`] apart. `failed` is the time of the last one.
     faults: u32,
     failed: Option<Moment>,
-    /// Since when it carries packets again.
+    /// The time since which the faulty path has been passing probes again.
     whole: Option<Moment>,
 }
 
-/// What is known of a path now.
+/// The current assessment of a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verdict {
     Unknown,
@@ -102,13 +100,13 @@ enum Verdict {
 }
 
 impl PeerPaths {
-    /// The paths that this node gets no whole answer through, which the peer has to know: packets may be lost in one direction
-    /// only.
+    /// Returns the paths on which this node's probes, or its full-sized probes, get no replies. The peer must be informed of
+    /// them, because packets may be lost in one direction only.
     pub(crate) fn lossy(&self) -> PathSet {
         self.lossy
     }
 
-    /// A path lost packets when an earlier agent used it last.
+    /// Restores a fault that the previous agent process had detected on a path.
     pub(crate) fn remember(&mut self, path: Path, fault: PathFault) {
         self.records.insert(path, Record { fault: Some(fault), faults: 1, ..Record::default() });
     }
@@ -117,13 +115,15 @@ impl PeerPaths {
         self.reported = Some((lossy, now));
     }
 
-    /// Judges the paths anew. Returns those whose fault changed. The sleeve reports by itself what it loses.
+    /// Reevaluates the paths, and returns those whose fault has changed. The sleeve is skipped, because it reports its own
+    /// losses.
     pub(crate) fn judge(&mut self, tracks: &[Track], now: Moment) -> Vec<(Path, Option<PathFault>)> {
         let mut changes = Vec::new();
         let mut lossy = Vec::new();
         for path in [Path::Direct, Path::Vxlan, Path::WireGuard] {
             let mut verdict = verdict(tracks, path);
-            // The peer measures partial loss by itself. If only this direction loses packets, it may keep the path.
+            // Partial loss is not reported to the peer, which measures it itself. If only this direction loses packets, the
+            // peer may keep the path.
             if matches!(verdict, Verdict::Faulty(fault) if !fault.is_partial()) {
                 lossy.push(path);
             } else if tracks.iter().any(|track| track.lane.path == path) && self.is_reported(path, now) {
@@ -145,19 +145,19 @@ impl PeerPaths {
         fresh.is_some_and(|(lossy, _)| lossy.contains(path))
     }
 
-    /// The paths that lose packets.
+    /// Returns the paths that lose packets.
     pub(crate) fn faulty(&self) -> impl Iterator<Item = Path> {
         self.records.iter().filter(|(_, record)| record.fault.is_some()).map(|(path, _)| *path)
     }
 
-    /// When a path will be used again if it goes on to carry packets.
+    /// Returns the earliest time at which a recovering path will be used again, provided that it keeps passing probes.
     pub(crate) fn due(&self) -> Option<Moment> {
         self.records.values().filter_map(|record| Some(record.whole? + record.hold())).min()
     }
 }
 
 impl Record {
-    /// Returns whether the fault changed.
+    /// Applies a new verdict to the path. Returns true if the fault has changed.
     fn take(&mut self, verdict: Verdict, now: Moment) -> bool {
         let before = self.fault;
         match verdict {
@@ -169,7 +169,7 @@ impl Record {
                     self.faults = if is_again { self.faults.saturating_add(1) } else { 1 };
                     self.failed = Some(now);
                 }
-                // Each change has the peer's routes decided again.
+                // Ignore small changes of the loss rate, because every change causes the peer's routes to be recomputed.
                 let is_similar = matches!(
                     (before, fault),
                     (Some(PathFault::Loss(old)), PathFault::Loss(new)) if old.abs_diff(new) < LOSS_STEP
@@ -195,7 +195,7 @@ impl Record {
     }
 }
 
-/// What the targets of a path tell together.
+/// Combines the health of all targets of a path into one verdict.
 fn verdict(tracks: &[Track], path: Path) -> Verdict {
     let tracks = tracks.iter().filter(|track| track.lane.path == path);
     match tracks.clone().map(|track| track.health).max() {

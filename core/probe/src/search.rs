@@ -1,8 +1,8 @@
 //! Finds the largest packet that passes a path, by probes of several sizes at once. It needs no ICMP errors (RFC 8899).
 
-/// The number of sizes in a round. Four rounds find the exact size on links of up to 9000 bytes.
+/// The number of sizes that are probed per round. Four rounds find the exact size on links with an MTU of up to 9000 bytes.
 const SIZES: u32 = 10;
-/// A size that passes wherever small probes do: the least MTU of IPv4 (RFC 791).
+/// A size that passes wherever small probes do: the minimum MTU of IPv4 (RFC 791).
 const SMALLEST: u16 = 68;
 
 /// A search between a size that passes and one that does not.
@@ -11,7 +11,7 @@ pub(crate) struct MtuSearch {
     full: u16,
     passes: u16,
     fails: u16,
-    /// The probes of this round that have neither been answered nor timed out.
+    /// The number of probes of this round that have neither been answered nor timed out.
     pending: usize,
 }
 
@@ -44,7 +44,7 @@ impl MtuSearch {
         self.pending = self.pending.saturating_sub(1);
         if is_answered {
             self.passes = self.passes.max(size);
-            // The smaller probe was lost for another reason.
+            // A size that was thought too large has passed, so the earlier loss had another cause. Reset the upper bound.
             if self.passes >= self.fails {
                 self.fails = self.full;
             }

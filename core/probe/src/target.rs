@@ -1,4 +1,4 @@
-//! What is known of one way to a peer, and how that changes.
+//! The health state machine of one probe target.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -9,79 +9,76 @@ use crate::loss::{CLEAN, LossWindow};
 use crate::search::MtuSearch;
 use crate::{Moment, ProbeKind, ProbeTarget};
 
-/// Full probes lost in a row until a way is not taken to work any more.
+/// The number of consecutive lost probes after which a target no longer counts as working.
 const LOST: u8 = 4;
-/// The same on a path that loses some packets anyway.
+/// Replaces [`LOST`] on a path that already loses some packets.
 const LOST_IF_LOSSY: u8 = 10;
 /// The interval between full-sized probes on an idle path. A fault of large packets must be found within 30 s.
 const FULL_INTERVAL: Duration = Duration::from_secs(26);
-/// Answers in a row until a way is taken to work again.
+/// The number of consecutive replies after which a target counts as working again.
 const GOOD: u8 = 2;
-/// A way that dies again within this time has to work for longer the next time.
+/// A target that goes down again within this time needs more replies before it counts as working.
 const CALM: Duration = Duration::from_secs(60);
-/// The most answers in a row that are asked for.
+/// Maximum number of consecutive replies that a target needs to count as working again.
 const MOST_GOOD: u8 = 16;
-/// How fresh a peer's own probe has to be to tell that what it sends arrives: peers with a silent peer send each second.
+/// Maximum age of a probe from the peer that still proves that the peer's packets arrive. A node probes an unresponsive peer
+/// every second.
 const FRESH: Duration = Duration::from_millis(1600);
 
-/// What is known of a way.
+/// The health of a probe target, ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Health {
-    /// It answers.
+    /// The target answers probes.
     Works,
-    /// Nothing yet.
+    /// There is no result yet.
     Unknown,
-    /// It answers small packets only.
+    /// The target answers only small probes.
     LargeLost,
-    /// It does not answer, while what the peer sends arrives.
+    /// The target does not answer, but the peer's own probes arrive.
     OneWay,
-    /// It does not answer, and nothing of the peer arrives.
+    /// The target does not answer, and no probes arrive from the peer.
     Dead,
 }
 
 impl Health {
-    /// All of them.
+    /// All health states.
     pub const ALL: [Health; 5] =
         [Health::Works, Health::Unknown, Health::LargeLost, Health::OneWay, Health::Dead];
 
-    /// Whether the way is known not to carry traffic.
+    /// Returns true if the target is known not to carry traffic.
     pub const fn is_down(self) -> bool {
         matches!(self, Health::OneWay | Health::Dead)
     }
 }
 
-/// What is known of a way, for a person.
+/// The state of a probe target, for display to the user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TargetReport {
-    /// The network.
     pub network: NetworkName,
-    /// How its packets go.
     pub path: Path,
-    /// The family.
     pub family: Family,
     /// The largest packet in bytes that should pass.
     pub full: Mtu,
-    /// What is known.
     pub health: Health,
-    /// Since when.
+    /// The time at which the target entered its current health state.
     pub since: Moment,
-    /// When the last answer came.
+    /// The time of the last reply.
     pub answered: Option<Moment>,
-    /// When the first probe went out that has no answer since.
+    /// The time at which the first probe since the last reply was sent.
     pub silent: Option<Moment>,
-    /// The usual round trip.
+    /// The smoothed round-trip time.
     pub rtt: Option<Duration>,
     /// The percentage of recent probes that got no answer.
     pub loss: u8,
-    /// True if the path works, but loses packets again and again.
+    /// True if the path works, but loses packets repeatedly.
     pub is_lossy: bool,
     /// The size of the largest packet that is known to pass.
     pub path_mtu: Option<u16>,
-    /// While the path is silent, whether the peer answers at its underlay address. `None` if that cannot be tested.
+    /// While the path does not answer, whether the peer answers at its underlay address. `None` if that cannot be tested.
     pub host_answers: Option<bool>,
 }
 
-/// A way with what is known of it.
+/// A probe target with its health and probe statistics.
 #[derive(Debug, Clone)]
 pub(crate) struct Track {
     pub(crate) lane: ProbeTarget,
@@ -91,25 +88,26 @@ pub(crate) struct Track {
     silent: Option<Moment>,
     pub(crate) heard: Option<Moment>,
     rtt: Option<Duration>,
-    /// In a row, each ended by its opposite.
+    /// This field and the next three count consecutive lost (`lost_*`) or answered (`good_*`) probes of each size. The opposite
+    /// outcome resets a counter.
     lost_full: u8,
     lost_small: u8,
     good_full: u8,
     good_small: u8,
-    /// Deaths within [`CALM`] of each other, and the last.
+    /// The number of successive outages that were less than [`CALM`] apart. `died` is the time of the last one.
     deaths: u8,
     died: Option<Moment>,
     losses: LossWindow,
     /// The number of probes still to send at short intervals, to measure the loss.
     watch: u32,
-    /// When large packets were last seen to pass, or their size was last searched for.
+    /// The last time that a large packet passed, or that an MTU search started.
     verified: Moment,
     search: Option<MtuSearch>,
-    /// The result of the last search.
+    /// The result of the last MTU search.
     found: Option<u16>,
-    /// Underlay probes lost since the last one was answered; `None` if none was.
+    /// The number of underlay probes lost since the last one was answered. `None` if none has been answered.
     lost_underlay: Option<u8>,
-    /// Probes without a checksum that were lost in a row, while no other probe was.
+    /// The number of consecutive probes without a UDP checksum that were lost while no other probe was lost.
     lost_without_checksum: u8,
 }
 
@@ -166,12 +164,12 @@ impl Track {
         (self.health == Health::Works && self.losses.is_lossy()).then(|| self.losses.percent())
     }
 
-    /// Whether packets take this way; else it is only tried.
+    /// Returns true if traffic uses this target's path. Otherwise the path is only probed.
     pub(crate) fn is_in_use(&self) -> bool {
         self.lane.device.is_none()
     }
 
-    /// Whether it is the way to this address by this path.
+    /// Returns true if this target has the given path and remote address.
     pub(crate) fn is(&self, path: Path, remote: IpAddr) -> bool {
         self.lane.path == path && self.lane.remote == remote
     }
@@ -185,7 +183,8 @@ impl Track {
         self.lane.vxlan.is_some() && (1..LOST).contains(&self.lost_without_checksum)
     }
 
-    /// Returns the probes to send now. An idle path that works gets a small one; `wants_full` makes that a full-sized one.
+    /// Returns the probes to send now. An idle, working path gets one small probe, or a full-sized probe if `wants_full` is
+    /// set.
     pub(crate) fn next_probes(&mut self, wants_full: bool, now: Moment) -> Vec<ProbeKind> {
         self.silent.get_or_insert(now);
         let is_old = now.saturating_sub(self.verified) >= FULL_INTERVAL;
@@ -220,7 +219,7 @@ impl Track {
         self.health == Health::Works && self.watch > 0
     }
 
-    /// Whether its state is about to change, so that it is worth asking often.
+    /// Returns true if the target's health may be about to change, so that it should be probed more often.
     pub(crate) fn is_in_question(&self) -> bool {
         match self.health {
             Health::Works => self.lost_full > 0 || self.lost_small > 0 || self.doubts_checksum(),
@@ -249,7 +248,7 @@ impl Track {
                 self.good_full = self.good_full.saturating_add(1);
             }
             ProbeKind::Small(number) => {
-                // Full probes from the time of the outage say nothing about large packets.
+                // Full-sized probes that were lost during the outage do not indicate a problem with large packets.
                 if self.health.is_down() && self.good_small == 0 {
                     self.lost_full = 0;
                 }
@@ -259,7 +258,7 @@ impl Track {
         }
         (self.answered, self.silent) = (Some(now), None);
         (self.lost_small, self.lost_underlay) = (0, None);
-        // As TCP smooths it (RFC 6298, section 2).
+        // Smooth the round-trip time as TCP does (RFC 6298, section 2).
         self.rtt = Some(self.rtt.map_or(rtt, |old| (old * 7 + rtt) / 8));
         self.judge(now);
     }
@@ -271,7 +270,8 @@ impl Track {
                 return;
             }
             ProbeKind::NoChecksum => {
-                // The probe that was sent before this one has already been counted if it was lost, too.
+                // Count this loss only if no ordinary probe was lost too. The ordinary probe was sent first, so its loss is
+                // already recorded.
                 let is_alone = self.health == Health::Works && self.lost_full == 0 && self.losses.gaps() == 0;
                 if !self.needs_checksum() {
                     self.lost_without_checksum = if is_alone { self.lost_without_checksum + 1 } else { 0 };
@@ -303,8 +303,8 @@ impl Track {
         }
     }
 
-    /// Records a probe of the peer. A large one and its reply test both directions, and the peer reports if that fails, so this
-    /// node need not send its own.
+    /// Records a probe received from the peer. A large probe and its reply test both directions, and the peer reports any
+    /// failure, so this node can skip its own large probe.
     pub(crate) fn on_heard(&mut self, is_large: bool, now: Moment) {
         self.heard = Some(now);
         if is_large && self.health == Health::Works {
@@ -313,7 +313,7 @@ impl Track {
         self.judge(now);
     }
 
-    /// Takes the state that follows from what was counted.
+    /// Updates the target's health from the probe counters.
     pub(crate) fn judge(&mut self, now: Moment) {
         let next = self.next(now);
         if next == self.health {
@@ -337,7 +337,7 @@ impl Track {
 
     fn next(&self, now: Moment) -> Health {
         let lost = if self.losses.gaps() > 1 { LOST_IF_LOSSY } else { LOST };
-        // The first lost probe had either size. All later ones were sent in both.
+        // One counter may lag by one: the first lost probe had only one size, and all later probes were sent in both sizes.
         let silent =
             self.lost_full.max(self.lost_small) >= lost && self.lost_full.min(self.lost_small) >= lost - 1;
         let only_small = self.lost_full >= lost && self.lost_small == 0;

@@ -1,15 +1,13 @@
-//! Tells from the counters of a node's links whether it sends more than its own probes.
+//! Uses interface counters to detect whether a node sends any traffic apart from its own probes.
 
-/// The amount that links have sent.
+/// The transmit counters of one or more interfaces.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Sent {
-    /// The number of packets.
     pub packets: u64,
-    /// The number of bytes.
     pub bytes: u64,
 }
 
-/// The size of a small probe with the headers of any tunnel, at most.
+/// Maximum size in bytes of a small probe, including the headers of any tunnel.
 const PROBE_OVERHEAD: u64 = 170;
 
 /// Compares successive readings of a counter.
@@ -27,9 +25,10 @@ impl Meter {
         self.own.bytes += PROBE_OVERHEAD + u64::from(length.unwrap_or(0));
     }
 
-    /// Takes a reading. Returns true if more than `idle` was sent since the last one, apart from probes.
+    /// Records a counter reading. Returns true if more than `idle` was sent since the previous reading, not counting probes.
     ///
-    /// Bytes count, too, because a connection whose large packets vanish sends only a few retransmissions.
+    /// Bytes are compared as well as packets, because a connection whose large packets are lost sends only a few
+    /// retransmissions.
     pub(crate) fn exceeds(&mut self, reading: Sent, idle: Sent) -> bool {
         let own = std::mem::take(&mut self.own);
         self.last.replace(reading).is_some_and(|last| {

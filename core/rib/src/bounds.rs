@@ -1,4 +1,4 @@
-//! What a source may announce.
+//! Limits on the routes that a source may announce.
 
 use tartan_dataplane::NextHop;
 use tartan_model::{Cidr, Family};
@@ -6,52 +6,50 @@ use thiserror::Error;
 
 use crate::{Candidate, Source};
 
-/// What a source may announce.
+/// The limits on the routes that one source may announce.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bounds {
-    /// The ranges that its prefixes must lie in. The default route is not among them, whatever they are.
+    /// The ranges that must contain the source's prefixes. They never permit the default route; see `default_route`.
     pub allowed: Vec<Cidr>,
-    /// Whether it may announce a default route.
+    /// Whether the source may announce a default route.
     pub default_route: bool,
-    /// The most prefixes that it may announce. With one more all its candidates are removed, and new ones refused until it
-    /// is opened again: a part of what it announced could lead packets in circles.
+    /// Maximum number of prefixes that the source may announce. If it exceeds the limit, all its candidates are removed, and
+    /// new ones are rejected until its session is opened again. Keeping only some of its routes could cause routing loops.
     pub max_prefixes: usize,
 }
 
-/// Why an announcement is not used.
+/// The reason why an announcement is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Refusal {
-    /// The source was not opened.
+    /// The source has no open session.
     #[error("{0} announces routes without an established session")]
     NotOpen(Source),
     /// The prefix is outside of the allowed ranges.
     #[error("{from} announces {prefix}, which is outside of the prefixes allowed for it")]
     NotAllowed {
-        /// Who announced it.
+        /// The source of the announcement.
         from: Source,
-        /// The prefix.
         prefix: Cidr,
     },
     /// The source may not announce a default route.
     #[error("{0} announces a default route, which is not allowed for it")]
     DefaultRoute(Source),
-    /// An IPv6 prefix cannot be reached by an IPv4 router.
+    /// An IPv6 prefix was announced with an IPv4 next hop, which cannot work.
     #[error("{from} announces {prefix} with an IPv4 next hop")]
     NextHopFamily {
-        /// Who announced it.
+        /// The source of the announcement.
         from: Source,
-        /// The prefix.
         prefix: Cidr,
     },
-    /// This announcement was one too many.
+    /// This announcement exceeded the source's prefix limit.
     #[error("{from} announces more than {max} prefixes; none of them is used until its session is restarted")]
     LimitExceeded {
-        /// Who announced it.
+        /// The source of the announcement.
         from: Source,
-        /// The most that it may announce.
+        /// The source's prefix limit.
         max: usize,
     },
-    /// An earlier announcement was one too many.
+    /// The source is blocked, because an earlier announcement exceeded its prefix limit.
     #[error("{0} has announced too many prefixes; none is used until its session is restarted")]
     ShutOut(Source),
 }
@@ -60,7 +58,7 @@ impl Bounds {
     /// Checks whether a source may announce this candidate.
     ///
     /// # Errors
-    /// When it may not.
+    /// Fails if the prefix is not allowed, or if an IPv6 prefix has an IPv4 next hop.
     pub fn check(&self, source: Source, prefix: Cidr, candidate: &Candidate) -> Result<(), Refusal> {
         if prefix.length() == 0 && !self.default_route {
             return Err(Refusal::DefaultRoute(source));

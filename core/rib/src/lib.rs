@@ -1,8 +1,8 @@
 //! The routing table (RIB) between routing protocols and the kernel.
 //!
-//! Each source, a protocol's session with one peer, announces candidates for prefixes. The best candidates for a prefix
-//! become one route, with the next hops of all of them. The caller installs it: [`Rib::take_changes`] names the prefixes
-//! whose route changed.
+//! A source is a routing protocol's session with one peer. Each source announces candidate routes for prefixes. The best
+//! candidates for a prefix are merged into one route that has all their next hops. The caller installs the routes:
+//! [`Rib::take_changes`] returns the prefixes whose route has changed.
 //!
 //! The table does no I/O and has no clock.
 
@@ -18,19 +18,19 @@ use tartan_model::Cidr;
 pub use bounds::{Bounds, Refusal};
 pub use rib::{BestRoute, MAX_NEXT_HOPS, Rib};
 
-/// Who announces routes: a protocol's session with one peer.
+/// A source of routes: a routing protocol's session with one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Source {
-    /// The protocol's name in lower case, as people see it.
+    /// The protocol's name in lower case, as shown to the user.
     pub protocol: &'static str,
     /// The peer's address.
     pub peer: IpAddr,
 }
 
-/// How good a candidate is; the lowest is the best.
+/// The rank of a candidate route. Lower values are preferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Preference {
-    /// The administrative distance: how far the source is trusted, whatever its metric.
+    /// The administrative distance, which ranks the trust in the source. It takes precedence over the metric.
     pub distance: u8,
     /// The protocol's own metric.
     pub metric: u32,
@@ -39,22 +39,21 @@ pub struct Preference {
 /// A route that a source offers for a prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidate {
-    /// How good it is.
     pub preference: Preference,
-    /// Where it leads.
     pub next_hops: NextHops,
 }
 
-/// What a source reports.
+/// An event from a route source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Update {
-    /// The session with the source has started, or its bounds have changed. Candidates outside of them are removed.
+    /// The session with the source has started, or its bounds have changed. Candidates that violate the bounds are removed.
     Open(Source, Bounds),
-    /// The source has a route to a prefix. This replaces its previous candidate, also if it is refused.
+    /// The source announces a route to a prefix. Its previous candidate for the prefix is removed, even if the new one is
+    /// rejected.
     Announce(Source, Cidr, Candidate),
-    /// The source has no route to a prefix any more.
+    /// The source withdraws its route to a prefix.
     Withdraw(Source, Cidr),
-    /// The source is gone, and its candidates with it.
+    /// The session with the source has ended. All its candidates are removed.
     Close(Source),
 }
 

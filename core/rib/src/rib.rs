@@ -1,4 +1,4 @@
-//! The table: candidates by prefix, and the best route to each.
+//! The routing table: the candidate routes for each prefix, and the best route among them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -8,7 +8,8 @@ use tartan_model::Cidr;
 
 use crate::{Bounds, Candidate, Refusal, Source, Update};
 
-/// The most next hops of a route. Of more the first by link and address are used, so that the choice is stable.
+/// Maximum number of next hops of a route. If there are more, the first ones in order of interface and address are used, so
+/// that the choice is stable.
 pub const MAX_NEXT_HOPS: usize = 64;
 
 /// The routing table.
@@ -21,28 +22,28 @@ pub struct Rib {
     touched: BTreeSet<Cidr>,
 }
 
-/// The route to a prefix, made of its best candidates.
+/// The route to a prefix, merged from its best candidates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BestRoute {
     /// The next hops of all candidates that are equally good.
     pub next_hops: NextHops,
-    /// Who announced them.
+    /// The sources that announced the best candidates.
     pub sources: Vec<Source>,
 }
 
 #[derive(Debug, Clone)]
 struct Session {
     bounds: Bounds,
-    /// How many candidates it has.
+    /// The number of candidates that the source currently has in the table.
     announced: usize,
     is_shut_out: bool,
 }
 
 impl Rib {
-    /// Takes in what a source reports.
+    /// Applies an update from a source.
     ///
     /// # Errors
-    /// When an announcement is not used. The source's previous candidate for the prefix is removed then.
+    /// Fails if an announcement is rejected. The source's previous candidate for the prefix is then removed.
     pub fn apply(&mut self, update: Update) -> Result<(), Refusal> {
         match update {
             Update::Open(source, bounds) => return self.open(source, bounds),
@@ -56,19 +57,19 @@ impl Rib {
         Ok(())
     }
 
-    /// Chooses the best routes anew where candidates changed. Returns the prefixes that have another route now, or none, than
-    /// after the previous call.
+    /// Recomputes the best routes of the prefixes whose candidates have changed. Returns the prefixes whose route was added,
+    /// changed or removed since the previous call.
     pub fn take_changes(&mut self) -> Vec<Cidr> {
         let touched = mem::take(&mut self.touched).into_iter();
         touched.filter(|prefix| self.choose(prefix)).collect()
     }
 
-    /// The route to a prefix, as of the last [`Rib::take_changes`].
+    /// Returns the route to a prefix, as of the last [`Rib::take_changes`].
     pub fn route(&self, prefix: &Cidr) -> Option<&BestRoute> {
         self.best.get(prefix)
     }
 
-    /// All routes, as of the last [`Rib::take_changes`].
+    /// Returns all routes, as of the last [`Rib::take_changes`].
     pub fn routes(&self) -> impl Iterator<Item = (&Cidr, &BestRoute)> {
         self.best.iter()
     }
@@ -131,7 +132,7 @@ impl Rib {
         dropped.into_iter().for_each(|prefix| self.withdraw(source, prefix));
     }
 
-    /// Chooses the best route to a prefix; returns whether its next hops are others than before.
+    /// Chooses the best route to a prefix. Returns true if its next hops have changed.
     fn choose(&mut self, prefix: &Cidr) -> bool {
         let route = self.candidates.get(prefix).and_then(best_of);
         let next_hops = |route: &BestRoute| route.next_hops.clone();

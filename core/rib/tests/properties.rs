@@ -1,5 +1,5 @@
 //! Properties of the routing table over random updates.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test that cannot go on stops")]
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU8;
@@ -9,7 +9,7 @@ use tartan_dataplane::{NextHop, NextHops};
 use tartan_model::Cidr;
 use tartan_rib::{Bounds, Candidate, MAX_NEXT_HOPS, Preference, Refusal, Rib, Source, Update};
 
-/// The last two lie outside of what is allowed.
+/// The test prefixes. The last two are outside the ranges that `bounds` allows.
 const PREFIXES: [&str; 7] =
     ["10.1.0.0/16", "10.1.2.0/24", "10.2.0.0/16", "fd01::/64", "fd02::/64", "0.0.0.0/0", "192.0.2.0/24"];
 
@@ -56,7 +56,7 @@ fn installed(rib: &Rib) -> Installed {
     rib.routes().map(|(prefix, route)| (*prefix, route.next_hops.clone())).collect()
 }
 
-/// What one source has announced, as a plain list.
+/// A reference model of one source's session, which keeps its routes in a plain list.
 #[derive(Default)]
 struct Session {
     bounds: Option<Bounds>,
@@ -104,7 +104,7 @@ fn about(update: &Update) -> Source {
     }
 }
 
-/// The routes that follow from all updates, computed without the table.
+/// Computes the expected routes from all updates, without using [`Rib`].
 fn from_scratch(updates: &[Update]) -> Installed {
     let mut sessions: BTreeMap<Source, Session> = BTreeMap::new();
     updates.iter().for_each(|update| sessions.entry(about(update)).or_default().apply(update));
@@ -128,7 +128,8 @@ proptest! {
         for (at, update) in updates.iter().enumerate() {
             let _ = rib.apply(update.clone());
             if pauses >> at & 1 == 1 || at + 1 == updates.len() {
-                // Whoever follows the changes has what the table has, and hears of nothing else.
+                // A caller that applies every reported change must end up with the table's routes. No unchanged prefix may be
+                // reported.
                 for prefix in rib.take_changes() {
                     let new = rib.route(&prefix).map(|route| route.next_hops.clone());
                     let old = followed.remove(&prefix);

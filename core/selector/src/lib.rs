@@ -1,5 +1,5 @@
-//! Conditions on labels in Calico's grammar, with their canonical form. Policies select endpoints by them, and BGPPeers
-//! select nodes.
+//! Label selectors in Calico's grammar, and their canonical form. Policies use them to select endpoints, and BGPPeers to select
+//! nodes.
 
 mod parse;
 
@@ -11,42 +11,42 @@ pub use parse::{MAX_LENGTH, Reason, SelectorError};
 
 /// A condition on labels.
 ///
-/// It is read from Calico's grammar (`libcalico-go/lib/selector`); `Display` writes the canonical form, which two
-/// selectors share only if they mean the same: sets sorted and without repeats, parentheses around all that is joined,
-/// double quotes unless the text holds one.
+/// Selectors are parsed from Calico's grammar (`libcalico-go/lib/selector`). `Display` writes the canonical form: sets are
+/// sorted and deduplicated, every `&&` or `||` expression is in parentheses, and strings use double quotes unless they contain
+/// one. Two selectors with the same canonical form have the same meaning.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Selector {
-    /// Everything.
+    /// `all()`: matches everything.
     All,
-    /// Nothing but what is of no namespace; only namespace selectors say so.
+    /// `global()`: matches only objects that belong to no namespace. It is meaningful only in namespace selectors.
     Global,
-    /// The label is there.
+    /// The label exists.
     Has(String),
-    /// It is there with this value.
+    /// The label has this value.
     Is(String, String),
-    /// It is absent, or has another value.
+    /// The label is absent, or has another value.
     IsNot(String, String),
-    /// It has one of these values.
+    /// The label has one of these values.
     In(String, BTreeSet<String>),
-    /// It is absent, or has none of these values.
+    /// The label is absent, or has none of these values.
     NotIn(String, BTreeSet<String>),
-    /// Its value holds this text.
+    /// The label's value contains this text.
     Contains(String, String),
-    /// Its value begins with this text.
+    /// The label's value starts with this text.
     StartsWith(String, String),
-    /// Its value ends with this text.
+    /// The label's value ends with this text.
     EndsWith(String, String),
-    /// The condition does not hold.
+    /// The inner selector does not match.
     Not(Box<Selector>),
-    /// All of them hold.
+    /// All of the selectors match.
     And(Vec<Selector>),
-    /// One of them holds.
+    /// At least one of the selectors matches.
     Or(Vec<Selector>),
 }
 
-/// Something with labels.
+/// An object whose labels a selector can look up.
 pub trait Labels {
-    /// The value of a label; None if it is absent.
+    /// Returns the value of a label, or `None` if the label is absent.
     fn label(&self, name: &str) -> Option<&str>;
 }
 
@@ -57,7 +57,7 @@ impl Labels for BTreeMap<String, String> {
 }
 
 impl Selector {
-    /// Whether these labels are what it asks for.
+    /// Returns true if the labels satisfy the selector.
     pub fn matches(&self, labels: &impl Labels) -> bool {
         let holds = |label: &str, holds: &dyn Fn(&str) -> bool| labels.label(label).is_some_and(holds);
         match self {
@@ -77,7 +77,7 @@ impl Selector {
         }
     }
 
-    /// Returns the names of all labels that it asks about.
+    /// Returns the names of all labels that the selector refers to.
     pub fn labels(&self) -> BTreeSet<&str> {
         match self {
             Selector::All | Selector::Global => BTreeSet::new(),
@@ -94,7 +94,7 @@ impl Selector {
         }
     }
 
-    /// Joins two conditions, of which both have to hold.
+    /// Combines two selectors with a logical AND.
     #[must_use]
     pub fn and(self, other: Selector) -> Selector {
         match (self, other) {
@@ -112,8 +112,10 @@ impl Selector {
         }
     }
 
-    /// Returns the same condition on the namespace or service account of an endpoint. The labels of that have a prefix, and
-    /// `name` is the label with its name: `all()` selects endpoints that have it, `global()` those that do not.
+    /// Converts a selector for namespaces or service accounts into a selector for the endpoints that belong to them.
+    ///
+    /// An endpoint carries its owner's labels with `prefix` prepended, and the owner's name in the label `name`. `all()`
+    /// selects endpoints that have the label `name`, and `global()` selects those that do not.
     #[must_use]
     pub fn on_owner(&self, prefix: &str, name: &str) -> Selector {
         let called = |label: &str| format!("{prefix}{label}");
@@ -142,7 +144,7 @@ impl Selector {
 impl FromStr for Selector {
     type Err = SelectorError;
 
-    /// Nothing selects everything.
+    /// Parses a selector. An empty string selects everything.
     fn from_str(text: &str) -> Result<Selector, SelectorError> {
         parse::selector(text)
     }
@@ -179,7 +181,8 @@ fn joined(f: &mut fmt::Formatter<'_>, parts: &[Selector], by: &str) -> fmt::Resu
     f.write_str(")")
 }
 
-/// There are no escapes: a text holds one kind of quotes at most.
+/// Displays a string in quotes. The grammar has no escapes, so a string contains at most one kind of quote, and the other kind
+/// encloses it.
 struct Quoted<'a>(&'a str);
 
 impl fmt::Display for Quoted<'_> {

@@ -1,4 +1,4 @@
-//! From text to selectors: Calico's grammar (`libcalico-go/lib/selector`), read once from left to right.
+//! A single-pass parser for Calico's selector grammar (`libcalico-go/lib/selector`).
 
 use std::collections::BTreeSet;
 
@@ -6,39 +6,38 @@ use thiserror::Error;
 
 use crate::Selector;
 
-/// The longest selector in bytes.
+/// Maximum length of a selector in bytes.
 pub const MAX_LENGTH: usize = 64 << 10;
-/// How deep parentheses may go.
+/// Maximum nesting depth of parentheses.
 const MAX_DEPTH: usize = 64;
-/// The longest label.
+/// Maximum length of a label name.
 const MAX_LABEL: usize = 512;
 
-/// What is wrong with a selector, and where.
+/// A syntax error in a selector, with its position.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("at character {at} of the selector: {reason}")]
 pub struct SelectorError {
-    /// The character at which it is seen, counted from 1.
+    /// The position of the error in characters, counted from 1.
     pub at: usize,
-    /// What is wrong there.
     pub reason: Reason,
 }
 
-/// What is wrong with a selector.
+/// The kind of syntax error in a selector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum Reason {
-    /// Something else should stand here.
+    /// An unexpected token. The value describes what was expected.
     #[error("{0} is expected here")]
     Expected(&'static str),
-    /// A text without its second quote.
+    /// A string has no closing quote.
     #[error("this quote is not closed")]
     Open,
-    /// A label that is too long.
+    /// A label name is too long.
     #[error("this label is longer than 512 characters")]
     Label,
-    /// Too many parentheses in each other.
+    /// Parentheses are nested too deeply.
     #[error("parentheses are nested more than 64 levels deep")]
     Depth,
-    /// Too much text.
+    /// The selector is longer than [`MAX_LENGTH`].
     #[error("the selector is longer than 64 KiB")]
     Length,
 }
@@ -57,12 +56,12 @@ pub(crate) fn selector(text: &str) -> Result<Selector, SelectorError> {
 
 struct Reader<'a> {
     text: &'a str,
-    /// The byte that is read next.
+    /// The offset of the next byte to read.
     at: usize,
 }
 
 impl<'a> Reader<'a> {
-    /// What is left, behind blanks.
+    /// Skips spaces and tabs, and returns the remaining input.
     fn rest(&mut self) -> &'a str {
         let left = self.text.get(self.at..).unwrap_or_default();
         let rest = left.trim_start_matches([' ', '\t']);
@@ -102,7 +101,7 @@ impl<'a> Reader<'a> {
         Ok(single(parts, Selector::And))
     }
 
-    /// Two negations are none.
+    /// Parses a condition with any number of leading `!`. Double negations cancel out.
     fn one(&mut self, depth: usize) -> Result<Selector, SelectorError> {
         let mut negated = false;
         while self.take("!") {
@@ -142,7 +141,8 @@ impl<'a> Reader<'a> {
         if self.take(")") { Ok(inner) } else { Err(self.expected("a closing parenthesis")) }
     }
 
-    /// What is said of a label. Words mean something only here, so a label may be called like one.
+    /// Parses the operator and operand that follow a label. Keywords are recognized only here, so a label may have the name of
+    /// a keyword.
     fn about(&mut self, label: String) -> Result<Selector, SelectorError> {
         if self.take("==") {
             return Ok(Selector::Is(label, self.string()?));
@@ -168,7 +168,7 @@ impl<'a> Reader<'a> {
         Err(self.expected("==, !=, in, not in, contains, starts with or ends with"))
     }
 
-    /// Both words, with or without blanks between; else neither.
+    /// Consumes two words, with or without spaces between them. Consumes nothing unless both are present.
     fn take_words(&mut self, first: &str, second: &str) -> bool {
         let before = self.at;
         let there = self.take(first) && self.take(second);
@@ -196,7 +196,7 @@ impl<'a> Reader<'a> {
         self.quoted()?.ok_or_else(|| self.expected("a quoted string"))
     }
 
-    /// None if no text begins here. There are no escapes.
+    /// Parses a quoted string, which has no escapes. Returns `None` if no string starts here.
     fn quoted(&mut self) -> Result<Option<String>, SelectorError> {
         let rest = self.rest();
         let Some(quote) = rest.chars().next().filter(|c| matches!(c, '"' | '\'')) else { return Ok(None) };
@@ -206,7 +206,7 @@ impl<'a> Reader<'a> {
         Ok(Some(text.to_owned()))
     }
 
-    /// A comma may stand behind the last as well.
+    /// Parses a set of strings in braces. A trailing comma is allowed.
     fn set(&mut self) -> Result<BTreeSet<String>, SelectorError> {
         if !self.take("{") {
             return Err(self.expected("a set in braces"));
@@ -222,7 +222,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// What is joined with nothing stands for itself.
+/// Combines `parts` with `join`. A single part is returned unchanged.
 fn single(mut parts: Vec<Selector>, join: fn(Vec<Selector>) -> Selector) -> Selector {
     match (parts.pop(), parts.is_empty()) {
         (Some(only), true) => only,

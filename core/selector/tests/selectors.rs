@@ -1,5 +1,5 @@
-//! Selectors as people write them: their canonical form, or what is wrong with them and where.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on stops")]
+//! Tests of selector parsing: canonical forms, error messages and error positions.
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use tartan_selector::{MAX_LENGTH, Selector};
 

@@ -1,7 +1,7 @@
 //! Chooses cluster addresses and node ports outside Kubernetes.
 //!
-//! A mesh has no consensus, so every node computes the same result from the same Services. A Service that requests nothing
-//! gets what the hash of its name points to, and the older Service wins a collision.
+//! A mesh has no consensus, so every node computes the same result from the same Services. If a Service requests no specific
+//! address or port, the hash of its name selects one. The older Service wins a collision.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -51,7 +51,8 @@ struct Assigned {
     ports: BTreeMap<(Protocol, u16), ObjectName>,
 }
 
-/// Fills in the addresses and node ports of Services, and removes those that an older Service has.
+/// Assigns addresses and node ports to Services, and returns the problems found. A requested address or port is removed if an
+/// older Service already has it.
 pub fn assign(space: &Space, services: &mut [Service]) -> Vec<(ObjectName, Problem)> {
     services.sort_by(|one, other| (&one.created, &one.name).cmp(&(&other.created, &other.name)));
     let (mut assigned, mut problems) = (Assigned::default(), Vec::new());
@@ -105,7 +106,7 @@ impl Assigned {
             let attempts = range.size().min((self.addresses.len() + space.occupied.len() + 3) as u128);
             let mut candidates =
                 (0..attempts).filter_map(|attempt| range.nth((hash + attempt) % range.size()));
-            // Some clients take the first and last address of a range for its network and broadcast address.
+            // Some clients treat the first and last address of a range as its network and broadcast address.
             let is_edge =
                 |address: &IpAddr| range.size() > 2 && [range.first(), range.last()].contains(address);
             candidates.find(|it| !is_edge(it) && !self.addresses.contains_key(it) && !space.is_occupied(*it))

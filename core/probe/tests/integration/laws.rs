@@ -1,4 +1,4 @@
-//! Laws of probing.
+//! Property tests and example-based tests of the probe engine.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -41,12 +41,12 @@ fn small(packets: u64) -> Sent {
     Sent { packets, bytes: packets * 100 }
 }
 
-/// The same without a tunnel.
+/// Returns a probe target on the `direct` path, without a tunnel.
 fn direct(number: u32) -> ProbeTarget {
     ProbeTarget { path: Path::Direct, ..lane(number) }
 }
 
-/// What the wire does to probes to a peer, and whether that peer's own probes arrive.
+/// The simulated condition of the link to a peer: which probes pass, and whether the peer's own probes arrive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Wire {
     Whole,
@@ -58,7 +58,7 @@ enum Wire {
     Lossy(u64),
 }
 
-/// An engine on a wire made of data; every step is 10 ms.
+/// An engine on a simulated network. Time advances in steps of 10 ms.
 struct World {
     engine: Engine,
     now: Moment,
@@ -67,7 +67,7 @@ struct World {
     answers: Vec<(Moment, Reply)>,
     nonce: u64,
     sent: u64,
-    /// The number of full-sized probes among them.
+    /// The number of large probes that were sent.
     large: u64,
     random: u64,
 }
@@ -113,7 +113,7 @@ impl World {
         }
     }
 
-    /// Runs for so long, or until something holds; how long that was.
+    /// Runs the simulation until `until` returns true, and returns the elapsed time. Returns `None` if `most` elapses first.
     fn run(&mut self, most: Duration, mut until: impl FnMut(&Engine) -> bool) -> Option<Duration> {
         let start = self.now;
         while self.now < start + most {
@@ -123,7 +123,7 @@ impl World {
             self.answers = rest;
             let come: Vec<(Moment, Reply)> = come;
             come.into_iter().for_each(|(_, reply)| self.engine.answered(reply, now));
-            // Peers probe each second, too.
+            // The peers also send their own probes, once per second.
             if now.as_millis() % 1000 == 500 {
                 let heard: Vec<IpAddr> = self
                     .wires
@@ -199,7 +199,8 @@ proptest! {
         world.rest(2);
         world.run(Duration::from_millis(phase * 10), |_| false);
         let now = world.now;
-        // Whether this peer was probed just now is luck; traffic goes on.
+        // Report traffic slightly in the future, so that it is not attributed to a probe that this peer may just have been
+        // sent.
         world.engine.used(id(number), now + Duration::from_millis(200), now + Duration::from_millis(200));
         world.rest(3);
         prop_assert_eq!(world.engine.health(&id(number)), Health::Works);
@@ -241,7 +242,7 @@ proptest! {
         (0..busy).for_each(|number| world.engine.used(id(number), now, now));
         world.sent = 0;
         world.rest(10);
-        // Four kinds in a round, each twice, and those in question.
+        // Per second: two probes for each peer in a round's four groups, and five pairs of probes for each of 32 suspect peers.
         prop_assert!(world.sent <= 10 * (2 * (27 + most) + 2 * 5 * 32), "{} probes", world.sent);
         if dead == 0 {
             prop_assert!(world.sent <= 10 * 2 * (19 + most) + 2 * (19 + most), "{} probes", world.sent);
@@ -353,7 +354,7 @@ fn answers_are_told_apart_when_more_are_on_their_way_than_there_are_numbers() {
     const WAYS: u32 = 33_000;
     let mut survey = ConnectivityCheck::new((0..WAYS).map(|number| (number, lane(number))));
     let (mut now, mut nonce, mut probes) = (Moment::ZERO, 0, Vec::new());
-    // All of them in less than the time that an answer may take.
+    // Send all probes before the first one can time out.
     while probes.len() < 2 * WAYS as usize {
         probes.extend(survey.tick(now, &mut || {
             nonce += 1;
@@ -372,7 +373,7 @@ fn answers_are_told_apart_when_more_are_on_their_way_than_there_are_numbers() {
 fn without_any_chance_no_two_probes_are_one() {
     let mut engine = Engine::new();
     (0..3).for_each(|number| engine.set(id(number), vec![lane(number)], Moment::ZERO));
-    // Peers that are new are left alone for a moment.
+    // New peers are probed only after a short delay.
     let nonces: Vec<u64> = engine
         .tick(Moment::ZERO + Duration::from_secs(1), &mut || 0)
         .iter()
@@ -430,7 +431,7 @@ fn one_lost_probe_is_no_death() {
     let mut world = World::new(1);
     world.rest(4);
     world.wire(0, Wire::Cut);
-    // Until one was lost.
+    // Run until one probe has been lost.
     world.run(Duration::from_secs(2), |engine| engine.counters().lost[0] > 0).unwrap();
     world.wire(0, Wire::Whole);
     assert!(world.run(Duration::from_secs(10), |engine| engine.health(&id(0)) != Health::Works).is_none());
@@ -459,7 +460,7 @@ fn only_traffic_makes_it_worthwhile_to_look_whose_it_is() {
     for _ in 0..10 {
         let before = world.sent;
         world.rest(1);
-        // Our probes, and the kernel's answers to the peers' own.
+        // Count this node's probes, and its kernel's replies to the peers' probes.
         packets += world.sent - before + 2;
         assert!(!world.engine.moved(small(packets), world.now));
     }
@@ -468,7 +469,7 @@ fn only_traffic_makes_it_worthwhile_to_look_whose_it_is() {
     assert!(world.engine.moved(Sent { packets: packets + 2, bytes: small(packets).bytes + 2900 }, world.now));
 }
 
-/// A node that has lost its disk has its blocks again under another id, before the old one goes.
+/// A node that has lost its disk gets its blocks back under a new ID, before the old ID is removed.
 #[test]
 fn a_peer_is_heard_at_an_address_that_another_one_had() {
     let mut world = World::new(1);

@@ -1,4 +1,4 @@
-//! Probes of peers, and what follows from their answers.
+//! Integration tests of peer probing and path fault detection.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

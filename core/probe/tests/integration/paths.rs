@@ -1,4 +1,4 @@
-//! Two nodes with two paths between them: which of them each finds to lose packets, and when it uses them again.
+//! Tests with two nodes and two paths between them: how each node detects a faulty path, and when it uses that path again.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -8,7 +8,7 @@ use tartan_probe::{Engine, Moment, PathSet, Probe, ProbeTarget, Reply, decode, e
 
 const STEP: Duration = Duration::from_millis(10);
 
-/// What VXLAN does to packets from one node to the other. The sleeve always works.
+/// The simulated condition of the VXLAN path in one direction. The sleeve always works.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Wire {
     Whole,
@@ -19,7 +19,7 @@ enum Wire {
 struct Node {
     engine: Engine,
     address: IpAddr,
-    /// What VXLAN does to its packets to the other.
+    /// The condition of the VXLAN path from this node to the other node.
     wire: Wire,
     fault: Option<PathFault>,
     changes: Vec<(Moment, Option<PathFault>)>,
@@ -37,12 +37,12 @@ impl Node {
         Node { engine: Engine::new(), address, wire: Wire::Whole, fault: None, changes: Vec::new() }
     }
 
-    /// The path that its packets take.
+    /// Returns the path that this node's traffic currently uses.
     fn path(&self) -> Path {
         if self.fault.is_some() { Path::Sleeve } else { Path::Vxlan }
     }
 
-    /// Probes the path in use, and VXLAN by its device while that is another.
+    /// Sets the probe targets: the path in use and, while that path is the sleeve, also VXLAN through its device.
     fn set_targets(&mut self, other: IpAddr, now: Moment) {
         let target = |path, device: Option<IfName>| ProbeTarget {
             vxlan: None,
@@ -89,7 +89,7 @@ impl Pair {
         self.run_until(seconds, |_| false);
     }
 
-    /// Runs for so many seconds at most. Returns how long it took until something held.
+    /// Runs the simulation until `holds` returns true, and returns the elapsed time. Returns `None` if `seconds` elapse first.
     fn run_until(&mut self, seconds: u64, holds: impl Fn(&Pair) -> bool) -> Option<Duration> {
         let start = self.now;
         while self.now < start + Duration::from_secs(seconds) {
@@ -120,7 +120,7 @@ impl Pair {
         }
     }
 
-    /// The other node's kernel answers, by the path that its packets take.
+    /// Delivers a probe to the other node, whose kernel replies over the path that that node currently uses.
     fn carry(&mut self, at: usize, probe: &Probe) {
         let is_large = probe.length.is_some();
         let path = if probe.device.is_some() { Path::Vxlan } else { self.nodes[at].path() };
@@ -146,7 +146,7 @@ fn both_leave_a_path_that_loses_packets_in_one_direction() {
         assert!(left.is_some(), "{there:?} {back:?}: {:?}", pair.faults());
         pair.run(60);
         assert!(pair.faults().iter().all(Option::is_some), "{there:?} {back:?}: {:?}", pair.faults());
-        assert!(pair.nodes.iter().all(|node| node.changes.len() < 4), "nobody went back in between");
+        assert!(pair.nodes.iter().all(|node| node.changes.len() < 4), "no node may return to the faulty path");
 
         pair.nodes.iter_mut().for_each(|node| node.wire = Wire::Whole);
         let back = pair.run_until(6, |pair| pair.faults() == [None, None]);

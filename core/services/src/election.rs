@@ -1,7 +1,8 @@
 //! Elects the node that answers ARP or NDP for a LoadBalancer address.
 //!
-//! Nodes ask the link who answers for the address. If nobody does, the candidates claim it in turn. The election needs neither
-//! a store nor a running agent on the holder, and never takes an address from a holder that works.
+//! Nodes send ARP or NDP requests to find the holder, which is the node that answers for the address. If no host answers, the
+//! candidates claim the address in turn. The election needs neither a store nor a running agent on the holder, and never takes
+//! an address from a holder that works.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,27 +12,27 @@ use std::time::Duration;
 use tartan_dataplane::services::stable_hash;
 use tartan_model::Mac;
 
-/// The interval at which the first candidates ask, and at which a missing answer is requested again.
+/// The interval at which the highest-ranked candidates send requests, and at which an unanswered request is repeated.
 const FAST_INTERVAL: Duration = Duration::from_millis(200);
-/// The interval at which the holder and the further candidates ask.
+/// The interval at which the holder and the lower-ranked candidates send requests.
 const SLOW_INTERVAL: Duration = Duration::from_secs(1);
-/// The other nodes of a link together ask at most this often, for all addresses together.
+/// Minimum average interval between requests from the link's remaining nodes, counted over all these nodes and all addresses.
 const OBSERVER_SPACING: Duration = Duration::from_millis(10);
 const FAST_CANDIDATES: usize = 3;
 /// Maximum number of candidates that would claim an address.
 const MAX_CANDIDATES: usize = 8;
 /// The number of unanswered requests after which a holder counts as gone.
 const MAX_MISSES: u8 = 3;
-/// Every this many requests go to all hosts, to detect a second holder. The others go only to the known one.
+/// One in this many requests is broadcast, to detect a second holder. The others go only to the known holder.
 const BROADCAST_EVERY: u32 = 15;
-/// How long a holder waits for another to yield. A holder whose agent is down never does.
+/// How long a holder waits for a second holder to release the address. A holder whose agent is down never releases it.
 const CONFLICT_TIME: Duration = Duration::from_millis(2500);
 /// How long a holder that is no longer a candidate waits for its successor.
 const HANDOVER_TIME: Duration = Duration::from_secs(3);
 /// How long, and at which interval, a holder repeats its announcement.
 const ANNOUNCE_TIME: Duration = Duration::from_secs(5);
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
-/// How long nobody or several must answer before that is reported.
+/// How long an address must have no holder, or several, before the problem is reported.
 const REPORT_DELAY: Duration = Duration::from_secs(3);
 
 /// What one node knows about the candidates for an address.
@@ -47,7 +48,7 @@ pub struct Ballot {
 }
 
 impl Ballot {
-    /// Ranks the candidates. Those that do not answer probes stay candidates, but nobody waits for their turn.
+    /// Ranks the candidates. Nodes that do not answer probes stay candidates, but the other nodes do not wait for their turn.
     pub fn new(
         address: IpAddr,
         own: Arc<str>,
@@ -74,7 +75,7 @@ impl Ballot {
 /// A frame to send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Message {
-    /// Asks one host, or all hosts, who has the address.
+    /// An ARP or NDP request for the address, sent to one host or, with `None`, to all hosts.
     Ask(Option<Mac>),
     Announce,
 }
@@ -93,7 +94,7 @@ pub struct Election {
     /// The time of the first request that no acceptable holder has answered.
     unanswered_since: Option<Duration>,
     conflict_since: Option<Duration>,
-    /// Since when only hosts that are not known nodes have answered.
+    /// The time since which only hosts that are not known nodes have answered.
     foreign_since: Option<Duration>,
     leaving_since: Option<Duration>,
     announced_at: Option<Duration>,
@@ -131,7 +132,7 @@ impl Election {
         self.others.keys().copied()
     }
 
-    /// Returns true if nobody, or more than one host, has answered for a while.
+    /// Returns true if no host, or more than one, has answered for [`REPORT_DELAY`].
     pub fn is_unsettled(&self, now: Duration) -> bool {
         now >= self.settled_at + REPORT_DELAY
     }
@@ -159,7 +160,7 @@ impl Election {
         if is_outranked || is_lasting {
             self.release();
         } else {
-            // Clients may have followed the other holder.
+            // Clients may have switched to the other holder, so announce the address again.
             self.announces_until = now + ANNOUNCE_TIME;
         }
     }
@@ -237,7 +238,7 @@ mod tests {
     const NODES: [&str; 4] = ["n0", "n1", "n2", "n3"];
     const TICK: Duration = Duration::from_millis(100);
 
-    /// Four nodes on one link, each of which may be cut off silently or lose its agent.
+    /// Four simulated nodes on one link. Each can be disconnected without noticing it, or lose its agent.
     struct Link {
         elections: Vec<Election>,
         is_cut: [bool; 4],
@@ -302,7 +303,7 @@ mod tests {
         link.is_cut[first] = true;
         link.run(12);
         assert_eq!(link.holders().len(), 1);
-        // The first holder cannot yield, so the second one does.
+        // The first holder has no agent and cannot release the address, so the second holder releases it.
         link.is_cut[first] = false;
         link.run(45);
         assert_eq!(link.holders(), [first]);

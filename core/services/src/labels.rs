@@ -64,7 +64,7 @@ pub fn service(name: ObjectName, created: String, ports: &str) -> Result<Service
     if spec.ports.is_empty() {
         return Err(LabelError::NoPorts);
     }
-    // Only the ports that name a host port get one.
+    // Allocate no node ports automatically. Only entries of the form `HOST_PORT:PORT` get one.
     spec.allocate_load_balancer_node_ports = Some(false);
     let has_node_port = spec.ports.iter().any(|port| port.node_port != 0);
     spec.kind = if addresses.is_empty() {

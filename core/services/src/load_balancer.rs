@@ -30,8 +30,8 @@ pub struct Settings {
     pub node_addresses: BTreeSet<IpAddr>,
     /// True if only Services with the [`CLASS`], a Calico annotation or `spec.loadBalancerIP` get an address.
     pub only_on_request: bool,
-    /// Outside Kubernetes, the Services that are about to be stored. No address is chosen for the others, because nothing
-    /// would keep it from changing.
+    /// Outside Kubernetes, the Services that are about to be stored. No address is chosen for other Services, because an
+    /// address that is not stored could change later.
     pub being_stored: Option<BTreeSet<ObjectName>>,
 }
 

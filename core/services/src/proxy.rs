@@ -60,7 +60,8 @@ pub struct Proxy {
     claims: BTreeSet<(Frontend, Option<ObjectName>)>,
     /// The affinity timeouts of the Services that have one.
     sticky: BTreeMap<ObjectName, u32>,
-    /// The affinity ID of each port of those Services. It is even, and the next number is the ID for local endpoints.
+    /// The affinity ID of each port of the Services with session affinity. The ID is even, and ID + 1 is used for local
+    /// endpoints.
     affinity_ids: BTreeMap<(ObjectName, Protocol, u16), u32>,
     timeouts: Vec<u32>,
     are_affinities_stale: bool,
@@ -150,7 +151,8 @@ impl Proxy {
         mem::take(&mut self.changed)
     }
 
-    /// Derives IDs from names, so that the clients that the kernel remembers stay valid when the agent restarts.
+    /// Assigns affinity IDs. They are derived from names, so that the kernel's affinity entries stay valid when the agent
+    /// restarts.
     fn number_affinities(&mut self) {
         let (mut ids, mut used) = (BTreeMap::new(), BTreeSet::from([0]));
         for service in self.sticky.keys().filter_map(|name| self.catalog.service(name)) {
@@ -166,7 +168,7 @@ impl Proxy {
             }
         }
         let mut timeouts = Vec::from_iter(self.sticky.values().copied().collect::<BTreeSet<u32>>());
-        // Keep the longest, so that a timeout is only ever rounded up.
+        // Keep the longest timeouts, so that a timeout is only ever rounded up.
         timeouts.drain(..timeouts.len().saturating_sub(MAX_TIMEOUTS));
         let is_changed = |(key, id): &(&(ObjectName, Protocol, u16), &u32)| {
             timeouts != self.timeouts || self.affinity_ids.get(*key) != Some(*id)
@@ -257,7 +259,7 @@ impl Proxy {
         let mut all = targets(&self.catalog, service, port, family);
         let is_alive =
             |target: &Target<'_>| target.endpoint.node.as_deref().is_none_or(|node| !self.is_silent(node));
-        // Probes can be wrong, so a Service never loses its last endpoints to them.
+        // Probe results can be wrong, so ignore them if they would leave the Service without usable endpoints.
         if !self.silent.is_empty() && !usable(all.iter().copied().filter(is_alive)).is_empty() {
             all.retain(is_alive);
         }

@@ -34,7 +34,7 @@ pub struct Service {
 /// An entry of `status.loadBalancer.ingress`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ingress {
-    /// `None` for a host name.
+    /// The IP address, or `None` if the entry has a host name instead.
     pub address: Option<IpAddr>,
     /// True if the load balancer opens its own connections, so that nodes must not intercept the address.
     pub is_proxy: bool,

@@ -1,4 +1,4 @@
-//! Cuts what the kernel hands over into packets that fit frames.
+//! Segments packets from the TUN and TAP devices so that they fit into tunnel frames.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -10,45 +10,47 @@ use crate::frame::Kind;
 use crate::ip::{self, CWR, ETHERNET, Headers, PSH_FIN, TCP_FLAGS, Transport};
 use crate::offload::Offload;
 
-/// A packet from the TUN device, or a frame from the TAP device. It may stand for many of one stream.
+/// A packet from the TUN device, or an Ethernet frame from the TAP device. It may be a GSO super-packet, which combines many
+/// packets of one flow.
 #[derive(Debug)]
 pub(crate) struct Outgoing<'a> {
     packet: Cow<'a, [u8]>,
-    /// Where the IP packet begins.
+    /// Offset of the IP header: the length of the Ethernet header, or 0 without one.
     link: usize,
-    /// None for a frame that carries something else.
+    /// The IP headers, or `None` for an Ethernet frame that does not carry IP.
     headers: Option<Headers>,
-    /// The payload of each packet that it stands for.
+    /// Payload bytes per segment, if this is a GSO super-packet.
     segment: Option<usize>,
     pub(crate) has_open_checksum: bool,
 }
 
-/// Packets with the same headers.
+/// A packet viewed as a series of segments that share its headers.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Segments<'a> {
     packet: &'a [u8],
-    /// Bytes of headers that each begins with; 0 if the packet is whole.
+    /// Length of the headers that each segment starts with, or 0 if the packet is not segmented.
     head: usize,
-    /// Bytes of payload in each but the last.
+    /// Payload bytes in each segment except the last.
     size: usize,
-    /// Where the header of IP begins.
+    /// Offset of the IP header.
     ip: usize,
-    /// Where the header of TCP begins.
+    /// Offset of the TCP header, if the packet is TCP and is segmented.
     tcp: Option<usize>,
 }
 
 impl<'a> Outgoing<'a> {
-    /// Reads a packet of the TUN device. None if it has no headers, or is cut in a way that the device does not ask for.
+    /// Parses a packet from the TUN device. Returns `None` if it has no valid IP header, or uses a segmentation offload that
+    /// the device did not enable.
     pub(crate) fn read(bytes: &'a [u8]) -> Option<Outgoing<'a>> {
         let (offload, packet) = Offload::decode(bytes)?;
         Outgoing::new(offload, packet, 0, Some(Headers::parse(packet)?))
     }
 
-    /// Reads a frame of the TAP device, whatever it carries.
+    /// Parses an Ethernet frame from the TAP device. The frame need not carry IP.
     pub(crate) fn read_frame(bytes: &'a [u8]) -> Option<Outgoing<'a>> {
         let (offload, frame) = Offload::decode(bytes).filter(|(_, frame)| frame.len() >= ETHERNET)?;
         let headers = Headers::parse_frame(frame);
-        // Short frames have bytes behind the packet, which count for nothing.
+        // Strip the padding that follows the IP packet in short Ethernet frames.
         let length = headers.filter(|_| offload.segments.is_none()).map(|headers| ETHERNET + headers.length);
         let frame = length.and_then(|length| frame.get(..length)).unwrap_or(frame);
         Outgoing::new(offload, frame, ETHERNET, headers)
@@ -70,23 +72,24 @@ impl<'a> Outgoing<'a> {
         let has_open_checksum = segment.is_some() || offload.checksum.is_some() && offload.checksum == usual;
         let mut packet = Cow::Borrowed(packet);
         if let Some((start, offset)) = offload.checksum.filter(|_| !has_open_checksum) {
-            // The receiver would not find it: of a tunnel in a pod, or behind unusual headers.
+            // Compute the checksum here, because the receiver could not locate it. This happens with a tunnel inside a pod, or
+            // with unusual headers.
             ip::close_checksum(packet.to_mut(), start, offset);
         }
         Some(Outgoing { packet, link, headers, segment, has_open_checksum })
     }
 
-    /// The IP address that it is for, if it is an IP packet.
+    /// Returns the destination address, if this is an IP packet.
     pub(crate) fn destination(&self) -> Option<IpAddr> {
         self.headers.map(|headers| headers.destination)
     }
 
-    /// Returns whether it is a request or a reply, if it belongs to the agents' health probes.
+    /// If the packet is one of the agents' health probes, returns whether it is a request or a reply.
     pub(crate) fn echo(&self) -> Option<EchoKind> {
         Some(echo_in_packet(self.packet.get(self.link..)?)?.kind)
     }
 
-    /// Returns true for the frames that a segment carries even when no pod sends anything: ARP, IGMP, NDP and MLD.
+    /// Returns true for the Ethernet frames that a network carries even when all pods are idle: ARP, IGMP, NDP and MLD.
     pub(crate) fn is_link_control(&self) -> bool {
         let byte = |offset: usize| self.packet.get(ETHERNET + offset).copied();
         match self.packet.get(12..ETHERNET).filter(|_| self.link == ETHERNET) {
@@ -102,12 +105,12 @@ impl<'a> Outgoing<'a> {
         }
     }
 
-    /// The MAC address that a frame is for.
+    /// Returns the destination MAC address of an Ethernet frame.
     pub(crate) fn mac(&self) -> Option<Mac> {
         self.packet.first_chunk().map(|bytes| Mac::from_bytes(*bytes))
     }
 
-    /// What frames of the sleeve are labelled with that carry it: whole, and in parts.
+    /// Returns the kinds of tunnel frame that carry this packet: first unfragmented, then fragmented.
     pub(crate) fn kinds(&self) -> [Kind; 2] {
         if self.link > 0 { [Kind::Ethernet, Kind::EthernetFragment] } else { [Kind::Ip, Kind::Fragment] }
     }
@@ -117,8 +120,8 @@ impl<'a> Outgoing<'a> {
         packet.map_or(0, ip::ecn)
     }
 
-    /// The packets that it stands for. Those of TCP are made to fit `room` bytes, as their borders mean nothing; others may be
-    /// larger. None if it ends within its headers.
+    /// Splits the packet into segments. TCP segments are resized to fit `room` bytes, because their boundaries do not matter.
+    /// Other segments may be larger. Returns `None` if the headers are truncated.
     pub(crate) fn segments(&self, room: usize) -> Option<Segments<'_>> {
         let (packet, link) = (&self.packet[..], self.link);
         let tcp = self.headers.filter(|headers| headers.transport == Some(Transport::Tcp));
@@ -135,12 +138,13 @@ impl<'a> Outgoing<'a> {
 }
 
 impl Segments<'_> {
-    /// The length of a packet, counted from 0; None behind the last.
+    /// Returns the length of segment `number` (counted from 0), or `None` past the last segment.
     pub(crate) fn length(&self, number: usize) -> Option<usize> {
         Some(self.head + self.payload(number)?.len())
     }
 
-    /// Writes a packet to a place of its length. Lengths and checksums are left to the receiver.
+    /// Writes segment `number` to `place`, which must have exactly its length. The receiver fills in length fields and
+    /// checksums.
     pub(crate) fn write(&self, number: usize, place: &mut [u8]) {
         if self.length(number) != Some(place.len()) {
             return;
@@ -158,7 +162,8 @@ impl Segments<'_> {
         Some(rest.get(..self.size).unwrap_or(rest))
     }
 
-    /// Makes the headers those of one packet of a row, as the kernel does (net/ipv4/tcp_offload.c, `tcp_gso_segment`).
+    /// Adjusts the IPv4 ID, TCP sequence number and TCP flags for segment `number`, as the kernel does (net/ipv4/tcp_offload.c,
+    /// `tcp_gso_segment`).
     fn adjust_headers(&self, number: usize, head: &mut [u8]) {
         if let Some([first, _, _, _, high, low, ..]) = head.get_mut(self.ip..)
             && *first >> 4 == 4

@@ -1,4 +1,4 @@
-//! The engine: what comes from the devices goes to peers, and what comes from peers to the devices.
+//! The tunnel engine, which forwards packets from the TUN and TAP devices to peers, and from peers to the devices.
 
 mod relaying;
 
@@ -25,49 +25,51 @@ use crate::timers::Timers;
 use crate::train::{MAX_TRAINS, Train, Wire};
 use crate::{DropReason, Drops, Event, Moment, Settings, TunnelPeer};
 
-/// The longest datagram of a handshake.
+/// Maximum length of a handshake datagram, in bytes.
 const MAX_HANDSHAKE: usize = 1500;
-/// How many of them are passed on in [`FLOOD_TIME`]. More would pile up before whoever answers them.
+/// Maximum number of handshake datagrams that are reported per [`FLOOD_TIME`]. More would pile up in the queue of the handshake
+/// handler.
 const MAX_HANDSHAKES: u32 = 1000;
 const FLOOD_TIME: Duration = Duration::from_millis(100);
 
-/// Datagrams that arrived together.
+/// Metadata of a batch of datagrams that were received together.
 #[derive(Debug, Clone, Copy)]
 pub struct Arrival {
-    /// The address that they came from.
+    /// The source address.
     pub from: SocketAddr,
     /// The ECN field of their IP headers.
     pub ecn: u8,
-    /// The length of each. The last may be shorter.
+    /// The length of each datagram. The last one may be shorter.
     pub size: usize,
 }
 
-/// How a datagram came here.
+/// The sender of a received datagram, and its relay if it had one.
 #[derive(Debug, Clone, Copy)]
 struct Origin {
-    /// The address that it came from; that of its sender if another node has passed it on.
+    /// The source address. For a relayed datagram, this is the original sender's address.
     from: SocketAddr,
     ecn: u8,
-    /// The position of the node that has passed it on.
+    /// The index of the peer that relayed the datagram.
     relay: Option<usize>,
 }
 
 /// Carries packets and Ethernet frames between devices and peers.
 ///
-/// After every other call but those that only ask call [`Engine::flush`]: frames wait until then, so that many leave by one call.
+/// Call [`Engine::flush`] after every call that changes the engine. Frames are queued until then, so that one system call can
+/// send many of them.
 pub struct Engine {
     settings: Settings,
-    /// This node's in frames.
+    /// The number that identifies this node in frame headers.
     number: u32,
     peers: Vec<Peer>,
-    /// The peers by the addresses that their datagrams come from.
+    /// Peer indexes by the source address of their datagrams.
     by_address: Index<SocketAddr>,
-    /// The peers that sealed frames come from, by the numbers of node and keys.
+    /// Peer indexes by node number and SPI (key ID), to find the sender of an encrypted frame.
     by_session: Index<(u32, u32)>,
     routes: Routes,
-    /// The peers that Ethernet frames to a MAC address reach.
+    /// Peer indexes by destination MAC address.
     macs: Index<Mac>,
-    /// Those that get all other Ethernet frames.
+    /// Indexes of the peers that receive broadcast, multicast and unknown unicast Ethernet frames.
     flooded: Vec<usize>,
     timers: Timers,
     trains: [Train; MAX_TRAINS],
@@ -76,13 +78,13 @@ pub struct Engine {
     reassembly: Reassembly,
     events: Vec<Event>,
     drops: Drops,
-    /// When handshakes were first counted, and how many there are since.
+    /// The start of the current rate-limit window, and the number of handshake datagrams received in it.
     handshakes: (Moment, u32),
     random: u64,
 }
 
 impl Engine {
-    /// An engine without peers.
+    /// Creates an engine without peers.
     pub fn new(settings: Settings) -> Engine {
         Engine {
             settings,
@@ -105,7 +107,7 @@ impl Engine {
         }
     }
 
-    /// Replaces the peers. Those that stay keep what was learned of them.
+    /// Replaces the set of peers. Peers that remain keep their learned state.
     pub fn set_peers(&mut self, peers: &BTreeMap<NodeId, TunnelPeer>, now: Moment) {
         let mut before: HashMap<NodeId, Peer> = self.peers.drain(..).map(|peer| (peer.id, peer)).collect();
         self.by_address = Index::default();
@@ -129,7 +131,7 @@ impl Engine {
             self.by_address.add(peer.location.handshake_address(), at);
             peer.sessions().for_each(|session| self.by_session.add(session, at));
             config.routes.iter().for_each(|range| self.routes.add(*range, at));
-            // Others would drop Ethernet frames.
+            // Skip peers without an `unreachable` list: they run an older release, which would drop Ethernet frames.
             if config.unreachable.is_some() {
                 config.macs.iter().for_each(|mac| self.macs.add(*mac, at));
                 self.flooded.extend(config.gets_floods.then_some(at));
@@ -142,15 +144,15 @@ impl Engine {
         }
     }
 
-    /// Takes a packet as it was read from the TUN device, with the kernel's header before it.
+    /// Sends a packet that was read from the TUN device. `packet` starts with the kernel's `virtio_net_hdr`.
     pub fn send(&mut self, packet: &[u8], now: Moment, wire: &mut Wire<'_>) {
         if let Err(reason) = self.try_send(packet, now, wire) {
             self.count(reason);
         }
     }
 
-    /// Takes an Ethernet frame as it was read from the TAP device, with the kernel's header before it. One whose receiver is known
-    /// goes there, any other to all peers that get such frames.
+    /// Sends an Ethernet frame that was read from the TAP device. `frame` starts with the kernel's `virtio_net_hdr`. If no peer
+    /// has the destination MAC address, the frame goes to all peers with `gets_floods`.
     pub fn send_frame(&mut self, frame: &[u8], now: Moment, wire: &mut Wire<'_>) {
         let Some(frame) = Outgoing::read_frame(frame) else { return self.count(DropReason::Malformed) };
         let known = frame.mac().and_then(|mac| self.macs.find(mac));
@@ -163,7 +165,7 @@ impl Engine {
         self.flooded = flooded;
     }
 
-    /// Takes datagrams that arrived together, and changes them in place. What they carry goes to the devices.
+    /// Processes a batch of received datagrams, modifying `bytes` in place, and writes the packets in them to `device`.
     pub fn receive(&mut self, arrival: &Arrival, bytes: &mut [u8], now: Moment, device: &mut Device<'_>) {
         let mut start = 0;
         while start < bytes.len() {
@@ -176,7 +178,7 @@ impl Engine {
         self.joiner.deliver(bytes, device);
     }
 
-    /// Does what is due. To be called at [`Engine::deadline`].
+    /// Runs the timers that are due. Call it at [`Engine::deadline`].
     pub fn tick(&mut self, now: Moment) {
         while let Some((_, at)) = self.timers.first().filter(|(due, _)| *due <= now) {
             let through = self.peers.get(at).and_then(|peer| self.detour(peer));
@@ -191,12 +193,12 @@ impl Engine {
         }
     }
 
-    /// When [`Engine::tick`] has something to do; None without peers.
+    /// Returns the time at which to call [`Engine::tick`], or `None` if there are no peers.
     pub fn deadline(&self) -> Option<Moment> {
         self.timers.first().map(|(due, _)| due)
     }
 
-    /// Sends everything that waits.
+    /// Sends all queued datagrams.
     pub fn flush(&mut self, now: Moment, wire: &mut Wire<'_>) {
         for train in &mut self.trains {
             train.send(wire);
@@ -210,12 +212,12 @@ impl Engine {
         self.outbox.send(wire);
     }
 
-    /// Returns what has happened since the last call.
+    /// Returns the events since the last call.
     pub fn take_events(&mut self) -> Vec<Event> {
         mem::take(&mut self.events)
     }
 
-    /// How many packets and frames were dropped.
+    /// Returns the numbers of dropped packets and frames, by reason.
     pub fn drops(&self) -> &Drops {
         &self.drops
     }
@@ -272,13 +274,13 @@ impl Engine {
             return self.pass_on(relay, &header, arrival.ecn, datagram);
         }
         let sender = self.numbered(header.source).and_then(|at| self.peers.get(at));
-        // Handshakes are answered as if they came straight.
+        // Report the sender's own address, so that a relayed handshake is answered like a direct one.
         let from = sender.ok_or(DropReason::Stranger)?.location.handshake_address();
         let origin = Origin { from, ecn: arrival.ecn, relay: Some(relay) };
         self.receive_frame(origin, bytes, place.start + HEADER..place.end, now, device)
     }
 
-    /// Takes a datagram that lies at a place in the buffer, and is for this node.
+    /// Processes the datagram in `bytes[place]`, which is addressed to this node.
     fn receive_frame(
         &mut self,
         origin: Origin,
@@ -325,12 +327,12 @@ impl Engine {
                 let probe = bytes.get(content).and_then(Probe::decode).ok_or(DropReason::Malformed)?;
                 self.receive_probe(&origin, peer, probe, header.source_queue(), now)
             }
-            // One within another: no node makes such a thing.
+            // A relay header inside another relay header is invalid: no node sends that.
             Kind::Relay => Err(DropReason::Malformed),
         }
     }
 
-    /// Lets the sender's path know if a packet is the reply to one of the agent's health probes.
+    /// Notifies the sending peer's path if the packet is a reply to one of the agent's health probes.
     fn note_echo_reply(&mut self, packet: &Incoming, content: &[u8]) {
         let ip = content.get(if packet.is_frame { ETHERNET } else { 0 }..).unwrap_or_default();
         if echo_in_packet(ip).is_some_and(|echo| echo.kind == EchoKind::Reply)
@@ -341,7 +343,7 @@ impl Engine {
         }
     }
 
-    /// Finds the peer that a frame is from, and decrypts it in place. Returns the peer's position and the length of the content.
+    /// Finds the peer that sent a frame, and decrypts the frame in place. Returns the peer's index and the payload length.
     fn open(
         &mut self,
         origin: &Origin,

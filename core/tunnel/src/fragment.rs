@@ -1,20 +1,20 @@
-//! Fragments: parts of packets that do not fit a frame.
+//! Fragmentation and reassembly of packets that do not fit into one tunnel frame.
 //!
-//! The frames of a packet's fragments have counters that follow each other, so the first one's names the packet.
+//! The fragments of a packet have consecutive frame counters, so the counter of the first fragment identifies the packet.
 
 use std::collections::VecDeque;
 
 use crate::DropReason;
 
-/// How many packets may wait for the rest of their fragments. Then the oldest is given up.
+/// Maximum number of incomplete packets in reassembly. Beyond that, the oldest is dropped.
 pub const MAX_PARTIAL: usize = 32;
-/// Bytes before each fragment: its number, and how many there are.
+/// Length of the prefix of each fragment, which holds the fragment's index and the number of fragments.
 pub(crate) const PREFIX: usize = 2;
-/// The longest IP packet.
+/// Maximum length of an IP packet.
 const MAX_PACKET: usize = 65_535;
 
-/// Cuts a packet into fragments of equal length, the last may be shorter. `room` is what a frame takes. None if there would be
-/// more than 255.
+/// Splits a packet into fragments of equal length, except that the last may be shorter. `room` is the maximum payload of a
+/// frame. Returns `None` if that needs more than 255 fragments.
 pub(crate) fn split(packet: &[u8], room: usize) -> Option<impl Iterator<Item = ([u8; PREFIX], &[u8])>> {
     let least = packet.len().div_ceil(room.checked_sub(PREFIX).filter(|room| *room > 0)?);
     let length = packet.len().div_ceil(least.max(1)).max(1);
@@ -22,7 +22,7 @@ pub(crate) fn split(packet: &[u8], room: usize) -> Option<impl Iterator<Item = (
     Some((0..count).zip(packet.chunks(length)).map(move |(number, part)| ([number, count], part)))
 }
 
-/// Packets of which not all fragments are there.
+/// The packets that are still missing fragments.
 #[derive(Debug, Default)]
 pub(crate) struct Reassembly(VecDeque<Partial>);
 
@@ -31,12 +31,12 @@ struct Partial {
     source: u32,
     /// The counter of the first fragment.
     first: u64,
-    /// Empty where one is missing.
+    /// The fragments in order. A missing fragment is empty.
     parts: Vec<Vec<u8>>,
 }
 
 impl Reassembly {
-    /// Takes a fragment. Returns the packet with the last one that was missing.
+    /// Adds a fragment. Returns the reassembled packet once all its fragments have arrived.
     pub(crate) fn add(
         &mut self,
         source: u32,
@@ -45,7 +45,7 @@ impl Reassembly {
     ) -> Result<Option<Vec<u8>>, DropReason> {
         let ([number, count], part) = content.split_first_chunk::<PREFIX>().ok_or(DropReason::Malformed)?;
         let (number, count) = (usize::from(*number), usize::from(*count));
-        // The last one may be shorter than the others.
+        // A lower bound of the packet's length. All fragments have the same length, except that the last may be shorter.
         let least = part.len() * if number + 1 < count { count - 1 } else { 1 };
         if number >= count || part.is_empty() || least > MAX_PACKET {
             return Err(DropReason::Malformed);
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// In any order, and with some of them twice.
+        /// Fragments arrive in any order, and some are duplicated.
         #[test]
         fn a_packet_is_whole_once_all_fragments_are_there(
             length in 1..5000_usize,

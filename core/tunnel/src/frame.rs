@@ -1,26 +1,27 @@
-//! The header of a frame, which stands before each packet on the wire, and once more before a datagram that other nodes pass on.
+//! The tunnel frame header. It precedes each packet on the wire, and a relayed datagram has a second one in front.
 //!
 //! | bytes | content |
 //! |---|---|
 //! | 1 | a set bit, 3 bits of version, 4 bits of kind |
-//! | 1 | whether the checksum is open, whether it continues the frame before, 2 bits of cipher, 4 bits of hop limit |
-//! | 1 | the queue of the receiver |
-//! | 3 | the network: 0, as networks do not share addresses, and one at most carries Ethernet frames |
-//! | 4 | the node that it comes from |
-//! | 4 | the node that it is for; of a sealed frame the number of the keys, which that node has drawn |
-//! | 8 | the queue of the sender, and a counter of 56 bits |
+//! | 1 | a flag for a partial checksum, a flag for continuing the previous frame, 2 bits of cipher, 4 bits of hop limit |
+//! | 1 | the receiver's queue |
+//! | 3 | the network: always 0, because networks do not share addresses and at most one carries Ethernet frames |
+//! | 4 | the source node |
+//! | 4 | the destination node; in an encrypted frame, the SPI (key ID) that the receiver chose |
+//! | 8 | the sender's queue, and a 56-bit counter |
 //!
-//! With the headers of IP and UDP this is as much as VXLAN adds, so both leave the same MTU to pods.
+//! Together with the IP and UDP headers, the overhead equals that of VXLAN, so pods get the same MTU with both.
 
 use tartan_handshake::FIRST_BYTE;
 use tartan_model::Cipher;
 
-/// Bytes of the header.
+/// Length of the frame header, in bytes.
 pub(crate) const HEADER: usize = 22;
-/// Bytes of the tag behind a sealed packet.
+/// Length of the authentication tag that follows an encrypted packet, in bytes.
 pub(crate) const TAG: usize = 16;
 
-/// Set in the first byte of each frame. With the highest version it would begin like a handshake.
+/// A bit that is set in the first byte of every frame. The highest version cannot be used, because the frame would look like a
+/// handshake.
 const MARK: u8 = 0x80;
 const VERSION: u8 = 1;
 const OPEN_CHECKSUM: u8 = 0x80;
@@ -28,41 +29,41 @@ const CONTINUES: u8 = 0x40;
 const HOP_LIMIT: u8 = 0x0f;
 const NETWORK: [u8; 3] = [0; 3];
 
-/// What a frame carries.
+/// The type of a frame's payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// An IP packet.
     Ip,
-    /// A part of an IP packet.
+    /// A fragment of an IP packet.
     Fragment,
-    /// A question whether the peer is there, or the answer.
+    /// A path probe, or the reply to one.
     Probe,
     /// An Ethernet frame.
     Ethernet,
-    /// A part of an Ethernet frame.
+    /// A fragment of an Ethernet frame.
     EthernetFragment,
-    /// A datagram between two other nodes, or from one that this node does not hear itself.
+    /// A relayed datagram, which this node either forwards or receives through a relay.
     Relay,
 }
 
-/// What a sender says of a frame's content.
+/// The header fields that describe a frame's payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Label {
     pub(crate) kind: Kind,
-    /// The queue of the receiver.
+    /// The receiver's queue number.
     pub(crate) queue: u8,
-    /// The packet's transport checksum is not computed.
+    /// True if the packet's transport checksum has not been computed yet (checksum offload).
     pub(crate) has_open_checksum: bool,
-    /// The packet was cut from the same super-packet as that of the frame before.
+    /// True if the packet is a segment of the same GSO super-packet as the previous frame's packet.
     pub(crate) continues: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) label: Label,
-    /// None for a plain frame.
+    /// The cipher, or `None` for an unencrypted frame.
     pub(crate) cipher: Option<Cipher>,
-    /// How many hops it may still make, up to 15. Only those of the kind [`Kind::Relay`] make more than one.
+    /// The remaining hop limit, at most 15. Only [`Kind::Relay`] frames travel more than one hop.
     pub(crate) hops: u8,
     pub(crate) source: u32,
     pub(crate) destination: u32,
@@ -70,7 +71,7 @@ pub(crate) struct Header {
 }
 
 impl Kind {
-    /// By their numbers.
+    /// All kinds, indexed by their number on the wire.
     const ALL: [Kind; 6] =
         [Kind::Ip, Kind::Fragment, Kind::Probe, Kind::Ethernet, Kind::EthernetFragment, Kind::Relay];
 }
@@ -91,7 +92,7 @@ impl Header {
         bytes
     }
 
-    /// None if it is too short, or of a version or kind that this release does not know.
+    /// Parses a header. Returns `None` if it is too short, has no hops left, or has an unknown version, kind or network.
     pub(crate) fn decode(frame: &[u8]) -> Option<Header> {
         let [first, second, queue, n0, n1, n2, rest @ ..] = frame.first_chunk::<HEADER>()?;
         let [s0, s1, s2, s3, d0, d1, d2, d3, counter @ ..] = rest;
@@ -112,23 +113,23 @@ impl Header {
         })
     }
 
-    /// The queue of the sender.
+    /// Returns the sender's queue number.
     pub(crate) fn source_queue(&self) -> u8 {
         queue_of(self.counter)
     }
 }
 
-/// Whether a datagram belongs to the handshake.
+/// Returns true if the datagram is a handshake message.
 pub(crate) fn is_handshake(datagram: &[u8]) -> bool {
     datagram.first() == Some(&FIRST_BYTE)
 }
 
-/// Whether another node has passed a datagram on, or this one should.
+/// Returns true if the datagram starts with a relay header.
 pub(crate) fn is_relayed(datagram: &[u8]) -> bool {
     datagram.first() == Some(&(MARK | (VERSION << 4) | Kind::Relay as u8))
 }
 
-/// The queue whose counter this is.
+/// Returns the queue number, which is the highest byte of a counter.
 pub(crate) fn queue_of(counter: u64) -> u8 {
     counter.to_be_bytes()[0]
 }
@@ -185,7 +186,7 @@ mod tests {
     fn what_this_release_does_not_know_is_refused() {
         let good = headers().next().unwrap().encode();
         assert_eq!(Header::decode(&good[..HEADER - 1]), None);
-        // Another version, another kind, no hop left, another network.
+        // An unknown version, an unknown kind, a hop limit of 0, and an unknown network.
         for (at, value) in [(0, 0xa0), (0, 0x96), (1, 0x00), (5, 0x01)] {
             let mut bytes = good;
             bytes[at] = value;

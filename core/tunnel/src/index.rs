@@ -1,9 +1,9 @@
-//! Finding peers by what their frames have.
+//! Looks up peers by a key from their frames, such as the source address.
 
 use std::collections::HashMap;
 use std::hash::Hash;
 
-/// The positions of peers. The last one that was found is found at once, as frames come from a peer by the dozen.
+/// A map from keys to peer indexes. It caches the last hit, because frames from one peer arrive in bursts.
 #[derive(Debug)]
 pub(crate) struct Index<K> {
     positions: HashMap<K, usize>,

@@ -1,41 +1,41 @@
-//! IP packets, as far as they must be understood to cut and to join them, also within Ethernet frames.
+//! Minimal parsing and editing of IP packets, bare or inside Ethernet frames, as needed to segment and coalesce them.
 
 use std::net::IpAddr;
 
-/// Bytes of an Ethernet header: the MAC addresses of receiver and sender, and the type of what follows.
+/// Length of an Ethernet header: destination MAC address, source MAC address and EtherType.
 pub(crate) const ETHERNET: usize = 14;
-/// The types of IPv4 and IPv6.
+/// The EtherTypes of IPv4 and IPv6.
 const IPV4: [u8; 2] = [0x08, 0x00];
 const IPV6: [u8; 2] = [0x86, 0xdd];
 const TCP: u8 = 6;
 const UDP: u8 = 17;
-/// A part of a packet (RFC 8200, section 4.5): ports and checksum may be in another one.
+/// Protocol number of the IPv6 fragment header (RFC 8200, section 4.5). A fragment may lack the ports and the checksum.
 const FRAGMENT: u8 = 44;
-/// ECN: a router on the way was congested (RFC 3168, section 5).
+/// The ECN codepoint Congestion Experienced (RFC 3168, section 5).
 pub(crate) const CONGESTED: u8 = 3;
-/// The flags of a TCP header that only the last segment of several keeps.
+/// The TCP flags PSH and FIN, which only the last segment of a super-packet keeps.
 pub(crate) const PSH_FIN: u8 = 0x09;
-/// The one that only the first keeps.
+/// The TCP flag CWR, which only the first segment of a super-packet keeps.
 pub(crate) const CWR: u8 = 0x80;
-/// Where these flags are in a TCP header.
+/// Offset of the flags in a TCP header.
 pub(crate) const TCP_FLAGS: usize = 13;
 
-/// A transport protocol whose packets the kernel cuts and joins.
+/// A transport protocol for which the kernel supports segmentation offload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Transport {
     Tcp,
     Udp,
 }
 
-/// What the headers of a packet say.
+/// The fields parsed from a packet's IP headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Headers {
     pub(crate) destination: IpAddr,
     /// The length of the whole packet.
     pub(crate) length: usize,
-    /// Where the transport header begins.
+    /// Offset of the transport header.
     pub(crate) start: usize,
-    /// None for other protocols, and for fragments.
+    /// The transport protocol, or `None` for fragments and for protocols other than TCP and UDP.
     pub(crate) transport: Option<Transport>,
 }
 
@@ -48,7 +48,7 @@ impl Transport {
         }
     }
 
-    /// Where the checksum is in the header.
+    /// Returns the offset of the checksum in the transport header.
     pub(crate) fn checksum(self) -> usize {
         match self {
             Transport::Tcp => 16,
@@ -58,7 +58,7 @@ impl Transport {
 }
 
 impl Headers {
-    /// None if it is no IP packet, or ends within its headers.
+    /// Parses the IP headers. Returns `None` if the packet is not IP or its headers are truncated.
     pub(crate) fn parse(packet: &[u8]) -> Option<Headers> {
         let headers = match packet.first()? >> 4 {
             4 => ipv4(packet.first_chunk()?),
@@ -68,7 +68,7 @@ impl Headers {
         (headers.start <= packet.len()).then_some(headers)
     }
 
-    /// Reads those of the packet in an Ethernet frame. None if it carries something else.
+    /// Parses the IP headers inside an Ethernet frame. Returns `None` if the frame does not carry IP.
     pub(crate) fn parse_frame(frame: &[u8]) -> Option<Headers> {
         let (ethernet, packet) = frame.split_first_chunk::<ETHERNET>()?;
         let headers = Headers::parse(packet)?;
@@ -76,7 +76,7 @@ impl Headers {
         (ethernet.last_chunk() == Some(&kind)).then_some(headers)
     }
 
-    /// Where the transport's payload begins. None if the packet ends before.
+    /// Returns the offset of the transport payload, or `None` if the packet is truncated or is neither TCP nor UDP.
     pub(crate) fn payload(&self, packet: &[u8]) -> Option<usize> {
         let length = match self.transport? {
             Transport::Udp => 8,
@@ -85,8 +85,8 @@ impl Headers {
         Some(self.start + length).filter(|end| *end <= packet.len())
     }
 
-    /// Writes what depends on the length of the packet: lengths, IPv4's checksum, and the sum of the pseudo-header. The kernel
-    /// adds the rest to it when it closes the transport's checksum.
+    /// Writes the fields that depend on the packet's length: the length fields, the IPv4 header checksum and the pseudo-header
+    /// sum. The kernel completes the transport checksum from that sum.
     pub(crate) fn finish(&self, packet: &mut [u8], transport: Transport, length: usize) {
         let behind = length.saturating_sub(self.start);
         if transport == Transport::Udp {
@@ -108,7 +108,7 @@ impl Headers {
 }
 
 fn ipv4(header: &[u8; 20]) -> Headers {
-    // It has an offset, or more fragments follow.
+    // A fragment has a nonzero offset or the More Fragments flag.
     let is_fragment = u16::from_be_bytes([header[6], header[7]]) & 0x3fff != 0;
     Headers {
         destination: [header[16], header[17], header[18], header[19]].into(),
@@ -118,8 +118,8 @@ fn ipv4(header: &[u8; 20]) -> Headers {
     }
 }
 
-/// Headers of options for each hop and for the destination are passed over. Behind a routing header nothing is told, as the
-/// checksum is about another destination then (RFC 8200, section 8.1).
+/// Parses an IPv6 header, skipping hop-by-hop and destination options. A packet with a routing header gets no `transport`,
+/// because its checksum covers a different destination address (RFC 8200, section 8.1).
 fn ipv6(packet: &[u8]) -> Option<Headers> {
     const HOP_BY_HOP: u8 = 0;
     const DESTINATION: u8 = 60;
@@ -138,7 +138,7 @@ fn ipv6(packet: &[u8]) -> Option<Headers> {
     })
 }
 
-/// The ECN field (RFC 3168, section 5); 0 if it does not take part.
+/// Returns the ECN field (RFC 3168, section 5). It is 0 if the packet is not ECN-capable.
 pub(crate) fn ecn(packet: &[u8]) -> u8 {
     match packet {
         [first, second, ..] if first >> 4 == 4 => second & 3,
@@ -147,7 +147,7 @@ pub(crate) fn ecn(packet: &[u8]) -> u8 {
     }
 }
 
-/// Tells the receiver that a router was congested. False if the packet has no room for that, so that it must be dropped
+/// Marks a packet as Congestion Experienced. Returns false if the packet is not ECN-capable, in which case it must be dropped
 /// (RFC 6040, section 4.2).
 pub(crate) fn mark_congested(packet: &mut [u8]) -> bool {
     let takes_part = ecn(packet) != 0;
@@ -164,15 +164,15 @@ pub(crate) fn mark_congested(packet: &mut [u8]) -> bool {
     takes_part
 }
 
-/// Computes a checksum that the kernel left open: of everything from `start` on, at `offset` from there. The field has the sum
-/// of the pseudo-header.
+/// Completes a checksum that the kernel offloaded. It covers all bytes from `start`, and is stored at `start + offset`. That
+/// field must already hold the pseudo-header sum.
 pub(crate) fn close_checksum(packet: &mut [u8], start: usize, offset: usize) {
     let sum = !fold(sum(packet.get(start..).unwrap_or_default(), 0));
-    // In UDP, 0 would mean that there is none (RFC 768).
+    // In UDP, 0 means "no checksum" (RFC 768).
     write(packet, start + offset, if sum == 0 { u16::MAX } else { sum });
 }
 
-/// Writes a number where the packet has room for it.
+/// Writes a big-endian `u16` at offset `at`. Does nothing if the packet is too short.
 pub(crate) fn write(packet: &mut [u8], at: usize, value: u16) {
     if let Some(place) = packet.get_mut(at..).and_then(|rest| rest.first_chunk_mut()) {
         *place = value.to_be_bytes();
@@ -185,7 +185,8 @@ fn sum_ipv4_header(packet: &mut [u8], length: usize) {
     write(packet, 10, sum);
 }
 
-/// The sum of all words, an odd byte at the end included (RFC 1071). At most 64 KB, so that it does not overflow.
+/// Adds the 16-bit words of `bytes`, including an odd final byte, to `before` (RFC 1071). `bytes` must be at most 64 KB, or the
+/// sum may overflow.
 fn sum(bytes: &[u8], before: u32) -> u32 {
     let (words, rest) = bytes.as_chunks::<2>();
     let whole = words.iter().fold(before, |sum, word| sum + u32::from(u16::from_be_bytes(*word)));

@@ -1,4 +1,4 @@
-//! Joins packets of one stream to the super-packet that they were cut from, without copying them.
+//! Coalesces received segments back into the GSO super-packet that they were split from, without copying them.
 
 use std::iter;
 use std::ops::Range;
@@ -7,10 +7,10 @@ use crate::DropReason;
 use crate::ip::{self, CWR, ETHERNET, Headers, PSH_FIN, TCP_FLAGS, Transport};
 use crate::offload::{self, Offload};
 
-/// The longest IP packet.
+/// Maximum length of an IP packet.
 const MAX_PACKET: usize = 65_535;
 
-/// A packet for the TUN device, or a frame for the TAP device, to be written by one call (writev(2)).
+/// A packet for the TUN device, or an Ethernet frame for the TAP device, to be written with one writev(2) call.
 #[derive(Debug, Clone, Copy)]
 pub struct Packet<'a> {
     offload: [u8; offload::LENGTH],
@@ -20,63 +20,63 @@ pub struct Packet<'a> {
 }
 
 impl Packet<'_> {
-    /// Whether it is an Ethernet frame, for the TAP device.
+    /// Returns true if this is an Ethernet frame for the TAP device.
     pub fn is_frame(&self) -> bool {
         self.is_frame
     }
 
-    /// The header for the kernel, and what the packet is made of.
+    /// Returns the slices to write: the kernel's `virtio_net_hdr`, then the parts of the packet.
     pub fn slices(&self) -> impl Iterator<Item = &[u8]> {
         let parts = self.parts.iter().filter_map(|part| self.bytes.get(part.clone()));
         iter::once(&self.offload[..]).chain(parts)
     }
 }
 
-/// Takes packets and frames for the devices.
+/// A callback that writes a packet to the TUN device, or an Ethernet frame to the TAP device.
 pub type Device<'a> = dyn FnMut(&Packet<'_>) + 'a;
 
-/// What is known of a packet that came in a frame.
+/// Metadata of a packet that was received in a tunnel frame.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Incoming {
-    /// The position of the peer.
+    /// The index of the sending peer.
     pub(crate) peer: usize,
     pub(crate) counter: u64,
-    /// It is an Ethernet frame.
+    /// True if the packet is an Ethernet frame.
     pub(crate) is_frame: bool,
     pub(crate) has_open_checksum: bool,
     pub(crate) continues: bool,
-    /// A router on the way was congested.
+    /// True if the outer IP header had the ECN mark Congestion Experienced.
     pub(crate) is_congested: bool,
 }
 
-/// Packets that lie in one buffer and follow each other.
+/// Coalesces consecutive segments that are in the same receive buffer.
 #[derive(Debug)]
 pub(crate) struct Joiner {
     joins_udp: bool,
     run: Option<Run>,
-    /// Where the first packet lies, and the payloads of those behind it.
+    /// Ranges in the buffer: the whole first packet, then the payload of each following segment.
     parts: Vec<Range<usize>>,
 }
 
 #[derive(Debug)]
 struct Run {
-    /// The last packet.
+    /// Metadata of the last packet that was added.
     last: Incoming,
-    /// None if the checksum is not open.
+    /// The first packet's header layout, or `None` if its checksum is already complete.
     open: Option<Open>,
-    /// Bytes of payload in each packet.
+    /// Payload bytes per segment.
     size: usize,
-    /// The length of the whole.
+    /// The length of the coalesced packet.
     length: usize,
     can_grow: bool,
 }
 
-/// A packet whose transport checksum is open.
+/// The header layout of a packet whose transport checksum has not been computed yet.
 #[derive(Debug, Clone, Copy)]
 struct Open {
     transport: Transport,
     headers: Headers,
-    /// Where the transport's header begins, and its payload.
+    /// Offset of the transport header. `payload` is the offset of the transport payload.
     start: usize,
     payload: usize,
 }
@@ -86,7 +86,8 @@ impl Joiner {
         Joiner { joins_udp, run: None, parts: Vec::new() }
     }
 
-    /// Takes a packet that lies at a place in the buffer. What it does not continue goes to the device.
+    /// Adds the packet in `bytes[place]`. If it does not continue the pending super-packet, that one is written to `device`
+    /// first.
     pub(crate) fn add(
         &mut self,
         bytes: &mut [u8],
@@ -108,7 +109,7 @@ impl Joiner {
         Ok(())
     }
 
-    /// Hands over what was joined so far. The buffer is the one that it lies in.
+    /// Writes the pending super-packet to `device`. `bytes` must be the buffer that was passed to `add`.
     pub(crate) fn deliver(&mut self, bytes: &mut [u8], device: &mut Device<'_>) {
         let Some(run) = self.run.take() else { return };
         let first = self.parts.first().cloned().unwrap_or_default();
@@ -128,14 +129,14 @@ impl Joiner {
 }
 
 impl Incoming {
-    /// Where its IP packet begins.
+    /// Returns the offset of the IP header.
     fn link(&self) -> usize {
         if self.is_frame { ETHERNET } else { 0 }
     }
 }
 
 impl Open {
-    /// None if the packet ends within its headers, or has a transport whose checksum cannot be open.
+    /// Returns `None` if the headers are truncated, or the packet is neither TCP nor UDP.
     fn new(headers: Headers, packet: &[u8], link: usize) -> Option<Open> {
         let (transport, payload) = headers.transport.zip(headers.payload(packet))?;
         Some(Open { transport, headers, start: link + headers.start, payload: link + payload })
@@ -146,12 +147,12 @@ impl Run {
     fn begin(content: &mut [u8], packet: Incoming, joins_udp: bool) -> Result<Run, DropReason> {
         let (length, link) = (content.len(), packet.link());
         let headers = if packet.is_frame { Headers::parse_frame(content) } else { Headers::parse(content) };
-        // A frame may carry something else.
+        // Only an Ethernet frame may carry something other than IP.
         let inner = content.get_mut(link..).filter(|_| packet.is_frame || headers.is_some());
         let inner = inner.ok_or(DropReason::Malformed)?;
         let open = headers.filter(|_| packet.has_open_checksum);
         let open = open.and_then(|headers| Open::new(headers, inner, link));
-        // Where the checksum is open, the length is, too.
+        // The length field must match only if the checksum is complete. Otherwise, `deliver` fills in both.
         let is_whole = headers.is_none_or(|headers| headers.length == inner.len());
         if open.is_none() && (packet.has_open_checksum || !is_whole) {
             return Err(DropReason::Malformed);
@@ -159,7 +160,8 @@ impl Run {
         if packet.is_congested && (headers.is_none() || !ip::mark_congested(inner)) {
             return Err(DropReason::Congested);
         }
-        // A card that cuts the whole again might repeat the flag CWR in each packet.
+        // Do not coalesce packets with the CWR flag: a NIC that segments the result again might repeat the flag in each
+        // segment.
         let has_cwr = |start: usize| content.get(start + TCP_FLAGS).is_some_and(|flags| flags & CWR != 0);
         let can_grow = open.is_some_and(|open| match open.transport {
             Transport::Tcp => !has_cwr(open.start),
@@ -169,7 +171,8 @@ impl Run {
         Ok(Run { last: packet, open, size, length, can_grow })
     }
 
-    /// Takes the packet that follows the last, and returns where its payload lies. `first` is where the run begins.
+    /// Appends the packet if it is the next segment, and returns the range of its payload. `first` is the offset of the run's
+    /// first packet.
     fn grow(
         &mut self,
         bytes: &mut [u8],
@@ -186,7 +189,7 @@ impl Run {
             return None;
         }
         if open.transport == Transport::Tcp {
-            // The last packet has the flags that are about the end.
+            // Copy PSH and FIN from the last segment into the header of the coalesced packet.
             let at = open.start + TCP_FLAGS;
             let flags = bytes.get(place.start + at)? & PSH_FIN;
             *bytes.get_mut(first + at)? |= flags;

@@ -1,17 +1,19 @@
-//! The sleeve: carries IP packets and Ethernet frames between nodes in UDP datagrams, sealed or plain.
+//! The sleeve, Tartan's userspace tunnel. It carries IP packets and Ethernet frames between nodes in UDP datagrams, with or
+//! without encryption ("sealing").
 //!
-//! An [`Engine`] has no socket, clock or random source. It gets packets of the TUN device, frames of the TAP device, datagrams
-//! of peers and the time, and returns datagrams, packets and events. Its memory is bounded: [`MAX_TRAINS`] buffers of 64 KB for
-//! datagrams that wait to be sent, and [`MAX_PARTIAL`] packets whose fragments are not all there.
+//! An [`Engine`] has no socket, clock or random source. Its inputs are packets from the TUN device, frames from the TAP device,
+//! datagrams from peers, and the time. Its outputs are datagrams, packets and events. Its memory is bounded: [`MAX_TRAINS`]
+//! buffers of 64 KB for queued datagrams, and [`MAX_PARTIAL`] packets in reassembly.
 //!
-//! Three things make it fast. The kernel hands over up to 64 KB of a stream as one super-packet, whose frames leave by one
-//! call. The receiver joins them without copying. And nobody sums the payload: the receiving kernel is told that the
-//! transport checksum is open, and the datagram's own checksum, or the tag of a sealed frame, protects it on the way.
+//! Three things make it fast. The kernel delivers up to 64 KB of a flow as one GSO super-packet, whose frames are sent with one
+//! system call. The receiver coalesces them without copying. And no checksum is computed over the inner payload: the receiving
+//! kernel is told that the transport checksum is partial ("open"), and the outer UDP checksum or the authentication tag
+//! protects the payload in transit.
 //!
-//! Datagrams of handshakes ([`tartan_handshake`]) come to the same port. They are passed on unread.
+//! Handshake datagrams ([`tartan_handshake`]) arrive on the same port. The engine reports them as events without parsing them.
 //!
-//! If a peer does not answer, other nodes pass datagrams on to it: two at most, which cannot open what is sealed. Keys and
-//! counters are those of the two ends whatever way a datagram takes, so a change of the way costs none.
+//! If a peer does not answer directly, up to two other nodes relay datagrams to it. Relays cannot decrypt them. Keys and
+//! counters are end-to-end, so they stay valid when the route changes.
 
 mod cut;
 mod engine;
@@ -46,62 +48,63 @@ pub use fragment::MAX_PARTIAL;
 pub use join::{Device, Packet};
 pub use train::{Datagrams, MAX_TRAINS, Wire};
 
-/// A moment: the time since the machine started. Counters of frames begin with it, so that an engine that gets the keys of
-/// an earlier one does not number frames as that did.
+/// A point in time, measured since the machine booted. Frame counters start from it, so that an engine that gets the keys of an
+/// earlier engine does not reuse its counters.
 pub type Moment = Duration;
 
-/// What an engine is made with.
+/// The configuration of an engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Settings {
-    /// This node.
+    /// The ID of the local node.
     pub node: NodeId,
-    /// The number of this engine among those of the node, from 0. Each talks to the one with the same number on the peer.
+    /// The index of this engine among the node's engines, from 0. Each engine sends to the peer's engine with the same index.
     pub queue: u8,
-    /// The MTU of the link that datagrams leave by.
+    /// The MTU of the outgoing link.
     pub mtu: Mtu,
-    /// The TUN device takes super-packets of UDP, too (`TUN_F_USO4`, since Linux 6.2).
+    /// True if the TUN device also accepts UDP super-packets (`TUN_F_USO4`, since Linux 6.2).
     pub joins_udp: bool,
-    /// Makes answers to probes hard to forge.
+    /// A random seed for the tokens that make probe replies hard to forge.
     pub random: u64,
 }
 
-/// A peer, and how packets get to it.
+/// The configuration of a peer: its address, routes and keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TunnelPeer {
-    /// Where it receives frames.
+    /// The UDP address on which the peer receives frames.
     pub address: SocketAddr,
-    /// Its datagrams may come from another address, which is then used. This needs keys: plain frames only count from
-    /// `address`.
+    /// True if the peer's datagrams may come from another address, which is then used to reach it. This requires keys:
+    /// unencrypted frames are accepted only from `address`.
     pub is_behind_nat: bool,
-    /// True if its NAT router drops datagrams that it has not asked for. Other nodes may then be behind `address`, too.
+    /// True if the peer's NAT router drops unsolicited datagrams. Other nodes may then be behind `address`, too.
     pub is_hidden: bool,
     /// True if this node must send regularly to keep its own NAT router open for the peer.
     pub needs_keepalive: bool,
-    /// The ranges that it has.
+    /// The address ranges that are routed to the peer.
     pub routes: Vec<Cidr>,
-    /// The MAC addresses that Ethernet frames reach there.
+    /// The MAC addresses whose Ethernet frames are sent to the peer.
     pub macs: Vec<Mac>,
-    /// It gets a copy of each Ethernet frame for many, or for a MAC address that no peer has.
+    /// True if the peer gets a copy of each broadcast, multicast and unknown unicast Ethernet frame.
     pub gets_floods: bool,
-    /// Another path to it has failed, so its packets may take this one from now on.
+    /// True if another transport to the peer has failed, so that its packets may use this tunnel from now on.
     pub is_fallback: bool,
-    /// Other nodes may pass datagrams on to it when it does not answer.
+    /// True if other nodes may relay datagrams to the peer when it does not answer directly.
     pub may_relay: bool,
-    /// The nodes that do not answer it. None: it runs a release that knows neither Ethernet frames nor datagrams that are passed
-    /// on, so it gets none.
+    /// The nodes that the peer cannot reach. `None` if the peer runs an older release that supports neither Ethernet frames nor
+    /// relayed datagrams, so that neither is sent to it.
     pub unreachable: Option<Vec<NodeId>>,
-    /// What frames are sealed by, from now on. The peer must accept these keys already. Frames are plain without.
+    /// The keys that encrypt frames from now on. The peer must already accept them. Without keys, frames are unencrypted.
     pub keys: Option<PeerKeys>,
-    /// Frames that are sealed by these are received, too: the peer is about to use them, or has just stopped.
+    /// Additional keys that are accepted on received frames, because the peer is about to use them or has just stopped using
+    /// them.
     pub old_keys: Option<PeerKeys>,
-    /// What frames to it are sealed with. Those from it may be sealed with any cipher.
+    /// The cipher for frames to the peer. Frames from the peer may use any cipher.
     pub cipher: Cipher,
-    /// Plain frames are neither sent nor received, also while there are no keys.
+    /// True if unencrypted frames are neither sent nor accepted, even while there are no keys.
     pub requires_sealing: bool,
 }
 
 impl TunnelPeer {
-    /// A peer that gets no packets yet, and plain frames.
+    /// Returns a peer without routes and without encryption.
     pub fn new(address: SocketAddr) -> TunnelPeer {
         TunnelPeer {
             address,
@@ -132,41 +135,42 @@ impl TunnelPeer {
     }
 }
 
-/// Something that others should know.
+/// An event that the engine reports to its caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// The largest packet that gets to the peer in one frame, in bytes. Larger ones are cut, or sent in fragments.
+    /// The path MTU: the largest packet that reaches the peer in one frame, in bytes. Larger packets are segmented or
+    /// fragmented.
     PathMtu(NodeId, u16),
-    /// The peer answers.
+    /// The peer answers probes on the direct path.
     Alive(NodeId),
-    /// The peer does not answer any more.
+    /// The peer no longer answers probes on the direct path.
     Silent(NodeId),
-    /// The straight path to the peer loses this percentage of round trips; `None` if it no longer does.
+    /// The percentage of round trips that fail on the direct path to the peer, or `None` if the path is no longer lossy.
     Loss(NodeId, Option<u8>),
-    /// Datagrams to the first go through the second from now on; None: they are not passed on by others any more.
+    /// Datagrams to the first node are now relayed through the second. `None` means that they are no longer relayed.
     Relayed(NodeId, Option<NodeId>),
-    /// A datagram of a handshake, from a peer or a stranger.
+    /// A handshake datagram, from a peer or from an unknown sender.
     Handshake(SocketAddr, Vec<u8>),
 }
 
 /// Why a packet or frame was dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum DropReason {
-    /// The frame is from nobody that this node knows, or sealed by keys that it does not have.
+    /// The frame is from an unknown sender, or is encrypted with unknown keys.
     Stranger,
-    /// The frame's tag, or the token of an answer, is wrong.
+    /// The frame's authentication tag, or the token of a probe reply, is wrong.
     Forged,
-    /// The frame came before, or is older than [`tartan_handshake::SLEEVE_WINDOW`] others.
+    /// The frame is a duplicate, or is at least [`tartan_handshake::SLEEVE_WINDOW`] frames older than the newest one.
     Replayed,
-    /// The frame or packet cannot be read.
+    /// The frame or packet cannot be parsed.
     Malformed,
-    /// It would be plain, or is, and the peer requires sealing.
+    /// The peer requires encryption, but a received frame is unencrypted or there are no keys for sending.
     Unsealed,
-    /// No peer has the packet's destination, or the datagram that this node should pass on has no way there.
+    /// No peer has a route for the packet's destination, or a datagram to be relayed has no next hop.
     Unrouted,
-    /// A router on the way marked the frame instead of dropping it, and the packet cannot bear the mark (RFC 6040, section 4.2).
+    /// A router marked the frame as congested, but the inner packet is not ECN-capable (RFC 6040, section 4.2).
     Congested,
-    /// More handshakes arrived than are passed on.
+    /// Handshake datagrams exceeded the rate limit.
     HandshakeFlood,
 }
 
@@ -174,7 +178,7 @@ pub enum DropReason {
 pub type Drops = BTreeMap<DropReason, u64>;
 
 impl DropReason {
-    /// All of them.
+    /// All drop reasons.
     pub const ALL: [DropReason; 8] = [
         DropReason::Stranger,
         DropReason::Forged,
@@ -186,7 +190,7 @@ impl DropReason {
         DropReason::HandshakeFlood,
     ];
 
-    /// A stable word for programs.
+    /// Returns a stable, machine-readable name.
     pub const fn as_str(self) -> &'static str {
         match self {
             DropReason::Stranger => "stranger",

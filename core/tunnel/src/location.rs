@@ -31,7 +31,8 @@ impl Location {
     /// Applies a new configuration, and returns true if the configured address changed.
     pub(crate) fn configure(&mut self, id: &NodeId, config: &TunnelPeer) -> bool {
         let has_moved = self.configured != config.address;
-        // Frames from a router's new address usually arrive before gossip reports it, and only they show the port.
+        // Keep a learned address that matches the router's new IP address. Frames from it usually arrive before gossip reports
+        // the change, and only frames reveal the port.
         let is_current =
             |learned: &SocketAddr| !has_moved || config.is_hidden && learned.ip() == config.address.ip();
         let learned = self.learned.filter(|_| config.is_behind_nat).filter(is_current);

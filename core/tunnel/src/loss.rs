@@ -1,4 +1,4 @@
-//! Measures the packet loss of a path by batches of small probes. It runs only after something got no answer.
+//! Measures the packet loss of a path with batches of small probes. A measurement starts only after a probe got no reply.
 
 use std::time::Duration;
 
@@ -6,16 +6,16 @@ use crate::Moment;
 
 /// The number of probes in a batch.
 const BATCH: u8 = 20;
-/// The interval between them.
+/// The interval between the probes of a batch.
 const SPACING: Duration = Duration::from_millis(50);
-/// A batch is lossy from this many lost probes on.
+/// Minimum number of lost probes that makes a batch lossy.
 const MIN_LOST: u8 = 3;
 /// The number of clean batches in a row after which a lossy path has recovered.
 const CLEAN_BATCHES: u8 = 2;
-/// The least change of the percentage that is reported.
+/// The smallest change of the loss that is reported, in percentage points.
 const STEP: u8 = 10;
 
-/// The loss of one path.
+/// Measures the packet loss of one path.
 #[derive(Debug, Default)]
 pub(crate) struct LossMeter {
     batch: Option<Batch>,
@@ -71,7 +71,7 @@ impl LossMeter {
         let is_lossy = lost >= MIN_LOST;
         self.clean_batches = if is_lossy { 0 } else { self.clean_batches + 1 };
         let has_recovered = !is_lossy && (self.percent.is_none() || self.clean_batches >= CLEAN_BATCHES);
-        // A path that loses everything is silent, which the rounds of probes report.
+        // A path that loses every probe is down, not lossy. The regular probe rounds report that.
         if has_recovered || lost == BATCH {
             *self = LossMeter::default();
             return;

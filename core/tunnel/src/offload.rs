@@ -1,32 +1,34 @@
-//! What the kernel does not do before it hands over a packet, or need not have done by us: `struct virtio_net_hdr`
-//! (include/uapi/linux/virtio_net.h), in the machine's byte order.
+//! The offload header of TUN and TAP devices, which describes pending checksum and segmentation work: `struct virtio_net_hdr`
+//! (include/uapi/linux/virtio_net.h), in native byte order.
 
 use crate::ip::Transport;
 
-/// Bytes of the header before each packet on a TUN device with `IFF_VNET_HDR`.
+/// Length of the header that precedes each packet on a TUN device with `IFF_VNET_HDR`.
 pub(crate) const LENGTH: usize = 10;
 
 const NEEDS_CHECKSUM: u8 = 1;
 const TCP_IPV4: u8 = 1;
 const TCP_IPV6: u8 = 4;
 const UDP: u8 = 5;
-/// A flag beside the kind: the first segment has the flag CWR.
+/// A flag in the GSO type field, set if the first segment has the TCP flag CWR.
 const ECN: u8 = 0x80;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Offload {
-    /// The open checksum: where what it is about begins, and where it is from there.
+    /// If the checksum is not computed yet: the offset at which checksumming starts, and the checksum field's offset from
+    /// there.
     pub(crate) checksum: Option<(usize, usize)>,
-    /// The packet stands for several, each with this many bytes of payload, the last with the rest.
+    /// For a GSO super-packet: its transport protocol and the payload bytes per segment. The last segment may be shorter.
     pub(crate) segments: Option<(Transport, usize)>,
-    /// The length of all headers, for the kernel, which keeps them in one piece.
+    /// The total length of the packet's headers, which the kernel keeps in contiguous memory.
     pub(crate) headers: usize,
 }
 
 impl Offload {
-    /// Reads the header before a packet. None if it is cut off, or the kernel uses a feature that nobody asked for.
+    /// Parses the header, and returns it with the packet. Returns `None` if it is truncated or uses an offload that was not
+    /// enabled.
     pub(crate) fn decode(bytes: &[u8]) -> Option<(Offload, &[u8])> {
-        // The length of the headers is not right for packets that are forwarded.
+        // Ignore the header length field, because it is wrong for forwarded packets.
         let ([flags, kind, _, _, s0, s1, c0, c1, o0, o1], packet) = bytes.split_first_chunk::<LENGTH>()?;
         let [size, start, offset] =
             [[*s0, *s1], [*c0, *c1], [*o0, *o1]].map(|pair| usize::from(u16::from_ne_bytes(pair)));

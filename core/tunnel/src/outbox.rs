@@ -1,10 +1,11 @@
-//! Datagrams that are no packets of this node: probes, handshakes, and what it passes on for others.
+//! The send queue for probes, handshakes and datagrams that are relayed for other nodes.
 
 use std::net::SocketAddr;
 
 use crate::train::{Datagrams, MAX_BYTES, MAX_FRAMES, Wire};
 
-/// They wait until the engine flushes. Those of one size to one address leave by one call.
+/// Datagrams that are queued until the engine flushes. Consecutive datagrams with the same size and destination are sent with
+/// one system call.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox(Vec<Waiting>);
 
@@ -12,7 +13,7 @@ pub(crate) struct Outbox(Vec<Waiting>);
 struct Waiting {
     to: SocketAddr,
     ecn: u8,
-    /// The length of each datagram but the last.
+    /// The length of each datagram except the last.
     size: usize,
     bytes: Vec<u8>,
 }
@@ -25,7 +26,7 @@ impl Outbox {
         }
     }
 
-    /// A datagram that is too large for the link is lost: whoever sent it hears no answer.
+    /// Sends all queued datagrams. A datagram that is too large for the link is dropped, and its sender just gets no reply.
     pub(crate) fn send(&mut self, wire: &mut Wire<'_>) {
         for Waiting { to, ecn, size, bytes } in self.0.drain(..) {
             wire(&Datagrams { to, ecn, size, bytes: &bytes });
@@ -36,7 +37,7 @@ impl Outbox {
 impl Waiting {
     fn takes(&self, to: SocketAddr, ecn: u8, length: usize) -> bool {
         let has_room = self.bytes.len() + length <= MAX_BYTES && self.bytes.len() < MAX_FRAMES * self.size;
-        // Only the last one may be shorter than the others.
+        // Only the last datagram of a batch may be shorter than the others.
         let is_open = self.bytes.len().is_multiple_of(self.size) && (1..=self.size).contains(&length);
         (to, ecn) == (self.to, self.ecn) && has_room && is_open
     }

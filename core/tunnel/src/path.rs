@@ -1,8 +1,8 @@
-//! Whether a peer answers, and how large datagrams to it may be.
+//! Liveness detection and path MTU discovery for the path to one peer.
 //!
-//! Probes go out in rounds, several sizes at once, and the largest that is answered counts. So the size is found within a
-//! round trip where the link's MTU holds all the way, and within four rounds elsewhere. No message of a router is
-//! needed, or believed (RFC 8899).
+//! Probes are sent in rounds, with several sizes at once, and the largest size that is answered is used. This finds the size
+//! within one round trip if the whole path supports the link's MTU, and within four rounds otherwise. ICMP messages from
+//! routers are neither needed nor trusted (RFC 8899).
 
 use std::mem;
 use std::time::Duration;
@@ -10,52 +10,52 @@ use std::time::Duration;
 use crate::Moment;
 use crate::loss::LossMeter;
 
-/// Passes everywhere with IPv4, which has to take packets of 576 bytes (RFC 791, section 3.2).
+/// A datagram size that passes every IPv4 path, because IPv4 must support packets of 576 bytes (RFC 791, section 3.2).
 pub(crate) const SMALLEST: u16 = 548;
 /// The size that marks a probe of the [`LossMeter`]. Its datagram is as short as possible.
 const METER: u16 = 0;
-/// Passes nearly everywhere: with its headers it has the 1280 bytes that IPv6 has to take (RFC 8200, section 5).
+/// A datagram size that passes nearly every path. With headers, it is the IPv6 minimum MTU of 1280 bytes (RFC 8200, section 5).
 const BASE: u16 = 1232;
-/// How exactly the size is found, in bytes.
+/// The precision of the search for the datagram size, in bytes.
 const PRECISION: u16 = 8;
 /// How many larger sizes are tried at once.
 const STEPS: u16 = 6;
-/// How long a round lasts at least, and at most.
+/// Minimum and maximum duration of a probe round.
 const ROUND: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(2)];
-/// How many rounds in a row without an answer make a peer silent.
+/// The number of consecutive unanswered rounds after which a peer counts as unreachable.
 const LOST: u32 = 4;
-/// The time between rounds while packets are sent to a peer that answers.
+/// The interval between probe rounds while packets are being sent to a reachable peer.
 const BUSY: Duration = Duration::from_millis(500);
-/// The time while none are. A NAT forgets a peer after 30 s at the earliest (RFC 4787, section 4.3, asks for more).
+/// The interval between probe rounds on an idle path. NAT mappings last at least 30 s (RFC 4787, section 4.3, requires more).
 const IDLE: Duration = Duration::from_secs(25);
 /// The interval between small probes from behind NAT. A router that has lost its state or changed its address drops all incoming
 /// datagrams until the next one.
 const KEEPALIVE: Duration = Duration::from_secs(2);
-/// The time until larger sizes are tried again.
+/// The interval after which larger datagram sizes are probed again.
 const RAISE: Duration = Duration::from_secs(60);
-/// Older answers say nothing of the present.
+/// Probe replies that took longer than this are ignored as outdated.
 const STALE: Duration = Duration::from_secs(5);
 
-/// What is known of the way to a peer.
+/// The probing state of one path to a peer.
 #[derive(Debug)]
 pub(crate) struct Path {
-    /// What the link takes, in bytes of a datagram, as all sizes here.
+    /// The largest datagram that the local link accepts. All sizes here are in bytes of UDP payload.
     limit: u16,
-    /// The size in use.
+    /// The maximum datagram size that is currently used.
     size: u16,
-    /// The smallest size that was not answered; above the limit if all were.
+    /// The smallest size whose probe was not answered. It is above `limit` if all were answered.
     ceiling: u16,
-    /// The sizes of this round in rising order; none between rounds.
+    /// The sizes probed in the current round, in ascending order. Empty between rounds.
     asked: Vec<u16>,
-    /// The largest that was answered in this round.
+    /// The largest size that was answered in the current round.
     answered: u16,
-    /// Rounds in a row without an answer.
+    /// The number of consecutive rounds without a reply.
     lost: u32,
-    /// None before the first answer, or the first long silence.
+    /// Whether the peer answers. `None` until the first reply or the first [`LOST`] unanswered rounds.
     is_alive: Option<bool>,
-    /// Packets were sent since the last round.
+    /// True if packets were sent since the last round.
     is_busy: bool,
-    /// What the last search found.
+    /// The datagram size that the last completed search found.
     found: Option<u16>,
     round_trip: Duration,
     due: Moment,
@@ -63,14 +63,14 @@ pub(crate) struct Path {
     meter: LossMeter,
     /// When the reply to one of the agent's health probes is overdue.
     echo_due: Option<Moment>,
-    /// When to send one small probe, whose answer counts like such a reply.
+    /// When to send one small probe, whose reply counts like the reply to a health probe.
     check_at: Option<Moment>,
     /// When to send the next keepalive, if this node is behind NAT.
     keepalive_at: Option<Moment>,
 }
 
 impl Path {
-    /// Nothing is known yet. The first round begins at `start`.
+    /// Creates a path in an unknown state. The first probe round begins at `start`.
     pub(crate) fn new(limit: u16, start: Moment) -> Path {
         Path {
             limit,
@@ -92,32 +92,32 @@ impl Path {
         }
     }
 
-    /// The largest datagram to send, in bytes.
+    /// Returns the maximum size of datagrams to send, in bytes.
     pub(crate) fn size(&self) -> usize {
         self.size.into()
     }
 
-    /// The size that was found when it was last searched for.
+    /// Returns the datagram size that the last completed search found.
     pub(crate) fn found(&self) -> Option<u16> {
         self.found
     }
 
-    /// None as long as nothing is known.
+    /// Returns whether the peer answers, or `None` if that is not known yet.
     pub(crate) fn is_alive(&self) -> Option<bool> {
         self.is_alive
     }
 
-    /// How many of the last rounds had no answer.
+    /// Returns the number of consecutive rounds without a reply.
     pub(crate) fn lost(&self) -> u32 {
         self.lost
     }
 
-    /// How long answers take.
+    /// Returns the smoothed round-trip time.
     pub(crate) fn round_trip(&self) -> Duration {
         self.round_trip
     }
 
-    /// When [`Path::tick`] has something to do.
+    /// Returns the time at which to call [`Path::tick`].
     pub(crate) fn due(&self) -> Moment {
         [self.meter.due(), self.echo_due, self.check_at, self.keepalive_at]
             .into_iter()
@@ -147,7 +147,7 @@ impl Path {
         }
     }
 
-    /// Records that a frame such as ARP or IGMP is sent. Idle nodes send these too, so one small probe stands in for a full round.
+    /// Records that a frame such as ARP or IGMP is sent. Idle nodes send these too, so one small probe replaces a full round.
     pub(crate) fn on_link_control(&mut self, now: Moment) {
         if self.is_alive != Some(true) {
             self.on_sent(now);
@@ -165,7 +165,7 @@ impl Path {
         (self.round_trip * 3).max(BUSY)
     }
 
-    /// Begins the next round then, if it would begin later.
+    /// Schedules the next round for `at` or earlier, unless a round is in progress.
     pub(crate) fn begin_by(&mut self, at: Moment) {
         if self.asked.is_empty() {
             self.due = self.due.min(at);
@@ -188,7 +188,7 @@ impl Path {
         sizes
     }
 
-    /// Ends a round if it is over, and begins the next if it is time. Returns the sizes to probe.
+    /// Ends the current round and begins the next one, if they are due. Returns the sizes to probe.
     fn advance_round(&mut self, now: Moment) -> Vec<u16> {
         if self.due > now {
             return Vec::new();
@@ -210,7 +210,7 @@ impl Path {
         self.asked.clone()
     }
 
-    /// Begins a round at once, as the way may be another one, or the peer understand more than before.
+    /// Restarts probing immediately. Called when the peer's address or keys have changed, so that probes may now succeed.
     pub(crate) fn retry(&mut self, limit: u16, now: Moment) {
         if limit != self.limit {
             *self =
@@ -220,7 +220,7 @@ impl Path {
         self.due = now;
     }
 
-    /// The peer answered a probe of this size.
+    /// Records the peer's reply to a probe of this size.
     pub(crate) fn on_answer(&mut self, size: u16, sent: Moment, now: Moment) {
         if size == METER {
             self.echo_due = None;
@@ -238,20 +238,20 @@ impl Path {
         let was_lost = mem::take(&mut self.lost) > 0;
         match self.asked.last() {
             Some(largest) if self.answered >= *largest => self.conclude(now),
-            // It came after its round.
+            // The reply arrived after its round was counted as lost, so probe again now.
             None if was_lost => self.due = now,
             _ => {}
         }
     }
 
-    /// Something came from the peer. If it was silent, it may be back.
+    /// Records that a frame arrived from the peer. If the peer was unreachable, it is probed again immediately.
     pub(crate) fn on_heard(&mut self, now: Moment) {
         if self.is_alive == Some(false) && self.asked.is_empty() {
             self.due = self.due.min(now);
         }
     }
 
-    /// A packet is sent to the peer.
+    /// Records that a packet is sent to the peer, which makes probing more frequent.
     pub(crate) fn on_sent(&mut self, now: Moment) {
         let was_busy = mem::replace(&mut self.is_busy, true);
         if !was_busy && self.asked.is_empty() && self.is_alive == Some(true) {
@@ -259,7 +259,7 @@ impl Path {
         }
     }
 
-    /// Datagrams of the size in use are too large for the link.
+    /// Falls back to a smaller datagram size after the local link rejected the current one.
     pub(crate) fn on_refused(&mut self, now: Moment) {
         self.size = if self.size > BASE { BASE } else { SMALLEST.min(self.limit) };
         self.ceiling = self.limit.saturating_add(1);
@@ -286,7 +286,7 @@ impl Path {
         self.due = now + if mem::take(&mut self.is_busy) { BUSY } else { IDLE };
     }
 
-    /// Nothing was answered: datagrams may be too large from now on, or the peer is gone.
+    /// Handles a round without any reply. Either the path MTU has shrunk or the peer is unreachable.
     fn lose(&mut self, now: Moment) {
         if self.lost == 0 && self.is_alive == Some(true) {
             self.meter.start(now);
@@ -307,7 +307,7 @@ impl Path {
 
     fn next_sizes(&self) -> Vec<u16> {
         let mut sizes = if self.is_alive == Some(false) && self.keepalive_at.is_some() {
-            // Between two NAT routers this state is permanent, so it must be cheap.
+            // A peer stays unreachable forever if both nodes are behind NAT, so send only one small probe.
             vec![SMALLEST.min(self.limit)]
         } else if self.lost > 0 || self.is_alive.is_none() {
             [SMALLEST, BASE, self.limit].map(|size| size.min(self.limit)).to_vec()
@@ -329,7 +329,7 @@ mod tests {
     const LIMIT: u16 = 1472;
     const STEP: Duration = Duration::from_millis(5);
 
-    /// A way that takes datagrams up to a size, and answers after a while.
+    /// A simulated path that carries datagrams up to a size, and answers after a delay.
     struct Way {
         path: Path,
         now: Moment,
@@ -345,7 +345,7 @@ mod tests {
             Way { path, now: Moment::ZERO, passes, delay, answers: Vec::new(), probes: 0 }
         }
 
-        /// Runs until something holds. Returns how long that took.
+        /// Runs until the condition holds, and returns the elapsed time.
         fn run_until(&mut self, holds: impl Fn(&Path) -> bool) -> Duration {
             let start = self.now;
             while !holds(&self.path) {
@@ -393,7 +393,7 @@ mod tests {
         way.passes = 1272;
         assert!(way.run_until(|path| path.size() <= 1272) <= Duration::from_millis(800));
         way.run_until(|path| path.found().is_some_and(|size| (1265..=1272).contains(&size)));
-        assert_eq!(way.path.is_alive(), Some(true), "it answered all the time");
+        assert_eq!(way.path.is_alive(), Some(true), "the peer must stay reachable");
         way.passes = LIMIT;
         assert!(way.run_until(|path| path.found() == Some(LIMIT)) <= RAISE + IDLE);
     }
@@ -424,7 +424,7 @@ mod tests {
             way.step();
         }
         assert!((9..=11).contains(&(way.probes - before)));
-        // And a peer that is gone, little more.
+        // An unreachable peer costs only a few more probes.
         way.passes = 0;
         way.run_until(|path| path.is_alive() == Some(false));
         let (before, end) = (way.probes, way.now + Duration::from_secs(100));

@@ -1,4 +1,4 @@
-//! A peer: its keys, its address, and the ways to it.
+//! The state of one peer: its keys, its address, and the direct and relayed paths to it.
 
 mod rounds;
 
@@ -20,34 +20,34 @@ use crate::train::{MAX_BYTES, Train, Wire};
 use crate::way::{Detour, Way};
 use crate::{DropReason, Event, Moment, Settings, TunnelPeer};
 
-/// First probes are this far apart, so that thousands of peers do not get them all at once.
+/// The delay between the first probes to successive peers, so that thousands of peers are not probed at once.
 const SPREAD: Duration = Duration::from_micros(100);
 
 pub(crate) struct Peer {
     pub(crate) id: NodeId,
-    /// The way straight to it.
+    /// The direct path to the peer.
     pub(crate) path: Path,
-    /// The way through another node, while datagrams take it.
+    /// The relayed path, while it is in use.
     detour: Option<Detour>,
-    /// Nodes that were asked whether they reach it.
+    /// The candidate relays through which the peer was last probed.
     asked: Vec<Detour>,
     /// The earliest time at which to look for a relay because the straight path is lossy.
     relay_search_at: Moment,
-    /// What the timers know of it.
+    /// The deadline under which the peer is registered in the engine's timers.
     pub(crate) due: Option<Moment>,
     pub(crate) location: Location,
     requires_sealing: bool,
     gets_floods: bool,
     is_fallback: bool,
     may_relay: bool,
-    /// The nodes that do not answer it; None if it passes nothing on.
+    /// The nodes that the peer cannot reach, or `None` if it does not support relaying.
     unreachable: Option<Vec<NodeId>>,
     sealer: Sealer,
-    /// For the keys in use, then for the others.
+    /// The decryption state for the current keys, then for `old_keys`.
     openers: [Option<Opener>; 2],
-    /// What only answers to our probes have.
+    /// A random value that this node's probes carry and that replies must repeat.
     token: u64,
-    /// What was last reported of it.
+    /// The state that was last reported in events.
     reported: Reported,
 }
 
@@ -59,14 +59,14 @@ struct Reported {
     loss: Option<u8>,
 }
 
-/// The number of a node in frames.
+/// Returns the number that identifies a node in frame headers: the first four bytes of its ID.
 pub(crate) fn node_number(id: &NodeId) -> u32 {
     let [a, b, c, d, ..] = *id.bytes();
     u32::from_be_bytes([a, b, c, d])
 }
 
 impl Peer {
-    /// `position` is that among all peers.
+    /// Creates a peer. `position` is its index among all peers, and is used to stagger the first probes.
     pub(crate) fn new(
         id: NodeId,
         config: &TunnelPeer,
@@ -95,7 +95,7 @@ impl Peer {
         }
     }
 
-    /// Takes over what the configuration says. `random` is new for each call.
+    /// Applies a new configuration. `random` must be a fresh value for each call.
     pub(crate) fn configure(&mut self, config: &TunnelPeer, settings: &Settings, random: u64, now: Moment) {
         let has_moved = self.location.configure(&self.id, config);
         let has_new_keys = self.sealer.keys() != config.keys.as_ref().map(|keys| &keys.send);
@@ -109,7 +109,8 @@ impl Peer {
             self.token = random;
         }
         if config.gets_floods && !self.gets_floods || config.is_fallback && !self.is_fallback {
-            // Packets took another path until now, which has just failed. This one may do so, too, or carry only smaller ones.
+            // Another transport carried the packets until now, and has just failed. Probe now, because this path may also be
+            // down or have a smaller MTU.
             self.path.begin_by(now);
         }
         self.path.set_keepalive(config.needs_keepalive, now);
@@ -121,51 +122,51 @@ impl Peer {
         self.choose_openers(config);
     }
 
-    /// Forgets the way through another node if that is gone, or none may pass datagrams on any more.
+    /// Drops the relayed path if the relay is no longer a peer, or if relaying is no longer allowed.
     pub(crate) fn check_relay(&mut self, is_known: impl Fn(&NodeId) -> bool) {
         let may_relay = self.may_be_relayed();
         self.detour = self.detour.take().filter(|detour| may_relay && is_known(&detour.relay));
     }
 
-    /// Whether other nodes may pass datagrams on to it, and it understands them.
+    /// Returns true if relaying to this peer is allowed and the peer supports it.
     pub(crate) fn may_be_relayed(&self) -> bool {
         self.may_relay && self.unreachable.is_some()
     }
 
-    /// Whether it passes datagrams on for this node.
+    /// Returns true if the peer can act as a relay for this node.
     pub(crate) fn passes_on(&self) -> bool {
         self.unreachable.is_some() && self.path.is_alive() == Some(true) && self.is_straight_good()
     }
 
-    /// Whether it and another peer answer each other, as far as they have published.
+    /// Returns true if neither this peer nor `other` has published that it cannot reach the other.
     pub(crate) fn reaches(&self, other: &Peer) -> bool {
         let misses = |one: &Peer, two: &Peer| one.unreachable.iter().flatten().any(|id| *id == two.id);
         !misses(self, other) && !misses(other, self)
     }
 
-    /// The numbers by which its sealed frames are found, those of the keys in use first.
+    /// Returns the pairs of node number and SPI that identify the peer's encrypted frames, the current keys first.
     pub(crate) fn sessions(&self) -> impl Iterator<Item = (u32, u32)> {
         let source = node_number(&self.id);
         self.openers.iter().flatten().map(move |opener| (source, opener.keys().spi))
     }
 
-    /// Where datagrams from this node go that are not passed on by others.
+    /// Returns the direct route to the peer.
     pub(crate) fn straight(&self) -> Way {
         Way::straight(self.location.current())
     }
 
-    /// The node that passes datagrams on to it, if one does.
+    /// Returns the node that currently relays datagrams to the peer, if any.
     pub(crate) fn relay(&self) -> Option<NodeId> {
         self.detour.as_ref().map(|detour| detour.relay)
     }
 
-    /// When something has to be done for one of the ways to it.
+    /// Returns the earliest deadline of the direct and the relayed path.
     pub(crate) fn next_round(&self) -> Moment {
         let straight = self.path.due();
         self.detour.as_ref().map_or(straight, |detour| detour.path.due().min(straight))
     }
 
-    /// Makes frames of a packet, which take this way.
+    /// Encapsulates a packet in frames for the route `way`, segmenting or fragmenting it as needed, and queues them in `train`.
     pub(crate) fn send(
         &mut self,
         packet: &Outgoing<'_>,
@@ -218,12 +219,12 @@ impl Peer {
         self.path_in_use().on_echo_reply();
     }
 
-    /// Datagrams that it got were too large for the link.
+    /// Records that the local link rejected datagrams to the peer as too large.
     pub(crate) fn on_refused(&mut self, now: Moment) {
         self.path_in_use().on_refused(now);
     }
 
-    /// Whether a plain frame is this peer's. `from` is None if another node has passed it on.
+    /// Checks that an unencrypted frame comes from this peer and is allowed. `from` is `None` if the frame was relayed.
     pub(crate) fn accepts_plain(&self, header: &Header, from: Option<SocketAddr>) -> Result<(), DropReason> {
         let is_from_here = from.is_none_or(|from| from == self.location.configured());
         if header.source != node_number(&self.id) || !is_from_here {
@@ -232,7 +233,7 @@ impl Peer {
         if self.requires_sealing { Err(DropReason::Unsealed) } else { Ok(()) }
     }
 
-    /// Opens a sealed frame in place and returns the length of its content.
+    /// Decrypts a frame in place, and returns the length of its payload.
     pub(crate) fn open(
         &mut self,
         cipher: Cipher,
@@ -244,7 +245,7 @@ impl Peer {
         opener.ok_or(DropReason::Stranger)?.open(cipher, header, frame)
     }
 
-    /// Adds what has changed since the last report.
+    /// Appends an event for each change since the last call.
     pub(crate) fn report(&mut self, events: &mut Vec<Event>) {
         let (id, relay) = (self.id, self.relay());
         let overhead = self.sealer.overhead() + if relay.is_some() { HEADER } else { 0 };
@@ -266,7 +267,7 @@ impl Peer {
         self.reported = now;
     }
 
-    /// The way that packets take.
+    /// Returns the path that packets currently take: the relayed one if it exists, otherwise the direct one.
     fn path_in_use(&mut self) -> &mut Path {
         match &mut self.detour {
             Some(detour) => &mut detour.path,
@@ -274,7 +275,8 @@ impl Peer {
         }
     }
 
-    /// A probe as a datagram of a length, or as short as can be. It is for our own queue's counterpart unless another is named.
+    /// Builds a probe datagram, padded to at least `length` bytes. It is addressed to the peer's queue `queue`, which defaults
+    /// to this engine's own queue number.
     fn probe(&mut self, probe: Probe, queue: Option<u8>, way: &Way, length: usize) -> Option<Vec<u8>> {
         let sealer = self.sealer()?;
         let queue = queue.unwrap_or(sealer.queue());
@@ -286,12 +288,12 @@ impl Peer {
         Some(datagram)
     }
 
-    /// None as long as there are no keys, and must be.
+    /// Returns the sealer, or `None` if encryption is required but there are no keys yet.
     fn sealer(&mut self) -> Option<&mut Sealer> {
         Some(&mut self.sealer).filter(|sealer| sealer.keys().is_some() || !self.requires_sealing)
     }
 
-    /// Keeps those that there are, as they know which frames have come.
+    /// Sets up decryption for the configured keys. Existing openers are reused, because they hold the replay windows.
     fn choose_openers(&mut self, config: &TunnelPeer) {
         let mut before: Vec<Opener> = self.openers.iter_mut().filter_map(Option::take).collect();
         let mut opener = |keys: &DirectionKeys| {
@@ -309,7 +311,7 @@ fn sealer(id: &NodeId, config: &TunnelPeer, settings: &Settings, now: Moment) ->
     Sealer::new(keys, config.cipher, nodes, first_counter(settings.queue, now))
 }
 
-/// The largest datagram that the link takes.
+/// Returns the largest UDP payload that can be sent to `to` over a link with this MTU.
 pub(crate) fn datagram_limit(mtu: Mtu, to: SocketAddr) -> u16 {
     let headers = if to.is_ipv4() { 28 } else { 48 };
     let limit = u32::from(mtu).saturating_sub(headers);

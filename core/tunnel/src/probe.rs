@@ -1,21 +1,21 @@
-//! What the frames of probes carry. Bytes behind it make them as large as the datagrams in question.
+//! The payload of probe frames. It is padded so that the datagram has the size being tested.
 
 use std::time::Duration;
 
 use crate::Moment;
 
-/// Bytes of a probe.
+/// Length of a probe without padding, in bytes.
 pub(crate) const LENGTH: usize = 19;
 
-/// A question, or the answer, which repeats it.
+/// A probe request, or the reply, which repeats the request's fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Probe {
     pub(crate) is_answer: bool,
-    /// The length of the datagram that asked.
+    /// The length of the request's datagram.
     pub(crate) size: u16,
-    /// Nobody else knows it who is not on the way.
+    /// A random value that keeps off-path attackers from forging replies.
     pub(crate) token: u64,
-    /// When it was asked, in microseconds.
+    /// The time at which the request was sent, with microsecond precision.
     pub(crate) sent: Moment,
 }
 

@@ -1,4 +1,4 @@
-//! Which peer a packet is for.
+//! The routing table, which maps a packet's destination address to a peer.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -6,11 +6,11 @@ use std::net::IpAddr;
 
 use tartan_model::{Cidr, Family};
 
-/// The positions of peers by their ranges; the longest prefix decides.
+/// Peer indexes by address range. The longest matching prefix wins.
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
     peers: HashMap<Cidr, usize>,
-    /// The lengths that occur, the longest first. There are few.
+    /// The prefix lengths in use, longest first. There are only a few.
     lengths: Vec<(Family, u8)>,
 }
 

@@ -1,7 +1,7 @@
-//! Sealing frames, and opening them.
+//! Encryption (sealing) and decryption (opening) of tunnel frames.
 //!
-//! A nonce never repeats under a key: it holds the queue and its counter, and each direction has its own keys. The header
-//! is protected, too.
+//! A nonce never repeats under one key: it contains the queue number and the queue's counter, and each direction has its own
+//! keys. The frame header is authenticated, too.
 
 use std::collections::BTreeMap;
 
@@ -14,13 +14,13 @@ use crate::frame::{HEADER, Header, Label, TAG, queue_of};
 use crate::window::ReplayWindow;
 use crate::{DropReason, Moment};
 
-/// A key that is ready for use.
+/// A key that is initialized for one cipher.
 enum Key {
     Aead {
         key: Box<LessSafeKey>,
         salt: [u8; 4],
     },
-    /// Its nonce is the header, as it takes no other data to protect.
+    /// Secretbox has no associated data, so it authenticates the header by using it as the nonce.
     Secretbox(XSalsa20Poly1305),
 }
 
@@ -37,7 +37,7 @@ impl Key {
         Key::Aead { key: Box::new(LessSafeKey::new(key)), salt: [*s0, *s1, *s2, *s3] }
     }
 
-    /// Encrypts in place and returns the tag. None if the text is longer than any datagram.
+    /// Encrypts in place and returns the authentication tag. Returns `None` only if the text is longer than any datagram.
     fn seal(&self, header: &[u8; HEADER], text: &mut [u8]) -> Option<[u8; TAG]> {
         match self {
             Key::Aead { key, salt } => {
@@ -51,7 +51,7 @@ impl Key {
         }
     }
 
-    /// Decrypts in place and returns the length of the text. None if the tag behind it is wrong.
+    /// Decrypts in place and returns the length of the plaintext, or `None` if the trailing authentication tag is wrong.
     fn open(&self, header: &[u8; HEADER], sealed: &mut [u8]) -> Option<usize> {
         match self {
             Key::Aead { key, salt } => {
@@ -68,7 +68,7 @@ impl Key {
     }
 }
 
-/// Four bytes that only both ends know, then the queue and the counter.
+/// Builds a nonce from the secret 4-byte salt, followed by the header's queue number and counter.
 fn nonce(salt: &[u8; 4], header: &[u8; HEADER]) -> Nonce {
     let mut nonce = [0; 12];
     nonce[..4].copy_from_slice(salt);
@@ -82,7 +82,7 @@ fn long_nonce(header: &[u8; HEADER]) -> [u8; 24] {
     nonce
 }
 
-/// Numbers the frames from one queue to a peer, and seals them if it has keys.
+/// Numbers the frames from one queue to a peer, and encrypts them if there are keys.
 pub(crate) struct Sealer {
     keys: Option<DirectionKeys>,
     key: Option<(Cipher, Key)>,
@@ -92,7 +92,7 @@ pub(crate) struct Sealer {
 }
 
 impl Sealer {
-    /// `source` and `destination` are the numbers of both nodes.
+    /// `source` and `destination` are the node numbers of the sender and the receiver.
     pub(crate) fn new(
         keys: Option<DirectionKeys>,
         cipher: Cipher,
@@ -104,7 +104,7 @@ impl Sealer {
         Sealer { keys, key, source, destination, counter }
     }
 
-    /// None if frames are plain.
+    /// Returns the keys, or `None` if frames are unencrypted.
     pub(crate) fn keys(&self) -> Option<&DirectionKeys> {
         self.keys.as_ref()
     }
@@ -113,12 +113,13 @@ impl Sealer {
         queue_of(self.counter)
     }
 
-    /// Bytes that a frame has besides its content.
+    /// Returns the bytes that a frame adds to its payload: the header, and the tag if it is encrypted.
     pub(crate) fn overhead(&self) -> usize {
         HEADER + if self.key.is_some() { TAG } else { 0 }
     }
 
-    /// Finishes a frame that has its content in place, with room for the header before it and the tag behind it.
+    /// Writes a frame's header, and encrypts the frame if there are keys. The payload must already be in place, with room for
+    /// the header before it and the tag after it.
     pub(crate) fn close(&mut self, frame: &mut [u8], label: Label) {
         self.counter += 1;
         let cipher = self.key.as_ref().map(|(cipher, _)| *cipher);
@@ -131,25 +132,25 @@ impl Sealer {
         {
             match key.seal(&header, text) {
                 Some(computed) => *tag = computed,
-                // It must not leave in clear.
+                // Never send the plaintext if encryption fails.
                 None => text.fill(0),
             }
         }
     }
 }
 
-/// Where a queue begins to count: at the time, in steps of 64 ns. That is beyond what a sender before this one can have
-/// reached.
+/// Returns the initial counter of a queue: the current time in units of 64 ns. That is higher than any counter that an earlier
+/// sender can have reached.
 pub(crate) fn first_counter(queue: u8, now: Moment) -> u64 {
     let steps = u64::try_from(now.as_nanos() / 64).unwrap_or(u64::MAX);
     (u64::from(queue) << 56) | (steps & (u64::MAX >> 8))
 }
 
-/// Opens the frames that a peer seals by one set of keys.
+/// Decrypts the frames that a peer encrypts with one set of keys.
 pub(crate) struct Opener {
     keys: DirectionKeys,
     ready: BTreeMap<Cipher, Key>,
-    /// By the sender's queue.
+    /// One replay window for each of the sender's queues.
     windows: BTreeMap<u8, ReplayWindow>,
 }
 
@@ -162,7 +163,7 @@ impl Opener {
         &self.keys
     }
 
-    /// Decrypts a frame in place and returns the length of its content. The window only moves for genuine frames.
+    /// Decrypts a frame in place and returns the length of its payload. Only authenticated frames advance the replay window.
     pub(crate) fn open(
         &mut self,
         cipher: Cipher,
@@ -213,14 +214,14 @@ mod tests {
             for at in 0..frame.len() {
                 let mut other = frame.clone();
                 other[at] ^= 1;
-                // Some changes make a frame of another version or kind, or a plain one.
+                // Skip the bit flips that make the header invalid or mark the frame as unencrypted.
                 if Header::decode(&other).is_some_and(|header| header.cipher.is_some()) {
                     assert_eq!(open(&mut opener, &other), Err(DropReason::Forged), "{cipher} {at}");
                 }
             }
             assert_eq!(open(&mut opener, &frame).unwrap(), TEXT);
             assert_eq!(open(&mut opener, &frame), Err(DropReason::Replayed));
-            assert_ne!(sealed(&mut sealer)[HEADER..], frame[HEADER..], "another nonce");
+            assert_ne!(sealed(&mut sealer)[HEADER..], frame[HEADER..], "each frame must use a new nonce");
         }
     }
 

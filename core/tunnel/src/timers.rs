@@ -1,11 +1,11 @@
-//! Which peer is due next.
+//! The timer queue, which orders peers by their next deadline.
 
 use std::collections::BTreeSet;
 
 use crate::Moment;
 use crate::peer::Peer;
 
-/// Peers by the time at which something has to be done for them.
+/// Peer indexes, ordered by their next deadline.
 #[derive(Debug, Default)]
 pub(crate) struct Timers(BTreeSet<(Moment, usize)>);
 
@@ -14,7 +14,7 @@ impl Timers {
         self.0.first().copied()
     }
 
-    /// Follows a peer, which is at this position. To be called whenever its ways may have changed.
+    /// Reschedules the peer at index `at`. Call it whenever the deadlines of the peer's paths may have changed.
     pub(crate) fn update(&mut self, at: usize, peer: &mut Peer) {
         let due = peer.next_round();
         if peer.due != Some(due) {

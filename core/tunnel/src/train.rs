@@ -1,36 +1,36 @@
-//! Frames that leave by one call.
+//! Batches of frames that are sent with one system call (UDP GSO).
 
 use std::net::SocketAddr;
 
-/// For how many peers frames may wait at the same time.
+/// Maximum number of peers for which frames can be queued at the same time.
 pub const MAX_TRAINS: usize = 8;
-/// The most frames in one call, on all kernels (`UDP_MAX_SEGMENTS`, include/linux/udp.h).
+/// Maximum number of frames per system call that all kernels support (`UDP_MAX_SEGMENTS`, include/linux/udp.h).
 pub(crate) const MAX_FRAMES: usize = 64;
-/// The most bytes in one call, whatever its address family: what fits an IPv4 packet.
+/// Maximum number of bytes per system call, for both address families: the largest UDP payload of an IPv4 packet.
 pub(crate) const MAX_BYTES: usize = 65_507;
 
-/// Datagrams to one address that leave by one call (`UDP_SEGMENT`, udp(7)).
+/// Datagrams to one address that are sent with one system call (`UDP_SEGMENT`, udp(7)).
 #[derive(Debug, Clone, Copy)]
 pub struct Datagrams<'a> {
-    /// Where they go.
+    /// The destination address.
     pub to: SocketAddr,
     /// The ECN field of their IP headers.
     pub ecn: u8,
-    /// The length of each. The last may be shorter.
+    /// The length of each datagram. The last one may be shorter.
     pub size: usize,
-    /// One behind the other.
+    /// The datagrams, concatenated.
     pub bytes: &'a [u8],
 }
 
-/// Sends datagrams. Returns false if they are too large for the link that they leave by.
+/// A callback that sends datagrams. It returns false if they are too large for the outgoing link.
 pub type Wire<'a> = dyn FnMut(&Datagrams<'_>) -> bool + 'a;
 
-/// Frames for one peer that wait to be sent.
+/// A batch of frames that are queued for one peer.
 #[derive(Debug)]
 pub(crate) struct Train {
-    /// The position of the peer.
+    /// The index of the peer.
     pub(crate) peer: usize,
-    /// Frames were too large for the link.
+    /// True if the link rejected frames as too large.
     pub(crate) is_refused: bool,
     to: SocketAddr,
     ecn: u8,
@@ -47,12 +47,13 @@ impl Default for Train {
 }
 
 impl Train {
-    /// Nothing waits, and nobody has to be told of a refusal.
+    /// Returns true if no frames are queued and no rejection remains to be reported to the peer's path.
     pub(crate) fn is_free(&self) -> bool {
         self.length == 0 && !self.is_refused
     }
 
-    /// Makes room for a frame at the end. What cannot go along with it is sent before. None if it is longer than any datagram.
+    /// Appends space for a frame and returns it. The queued frames are sent first if the new frame cannot join their batch.
+    /// Returns `None` if `length` exceeds the maximum datagram size.
     pub(crate) fn add(
         &mut self,
         length: usize,
@@ -75,14 +76,15 @@ impl Train {
         Some(room)
     }
 
-    /// Ends a packet. A long train leaves at once, as the next super-packet would be torn in two.
+    /// Marks the end of a packet. A batch that is more than half full is sent now, so that the next super-packet is not split
+    /// across two batches.
     pub(crate) fn end_packet(&mut self, wire: &mut Wire<'_>) {
         if self.length > MAX_BYTES / 2 {
             self.send(wire);
         }
     }
 
-    /// Sends what waits.
+    /// Sends the queued frames.
     pub(crate) fn send(&mut self, wire: &mut Wire<'_>) {
         let Train { to, ecn, size, length, .. } = *self;
         if let Some(bytes) = self.bytes.get(..length).filter(|bytes| !bytes.is_empty()) {

@@ -1,4 +1,4 @@
-//! Ways to a peer: straight, or through other nodes.
+//! Routes to a peer: direct, or through relays.
 
 use std::net::SocketAddr;
 
@@ -8,14 +8,14 @@ use crate::Moment;
 use crate::frame::{HEADER, Header, Kind, Label};
 use crate::path::Path;
 
-/// How many hops a datagram makes at most, so that two nodes pass it on.
+/// Maximum number of hops of a datagram. Three hops allow two relays.
 const HOPS: u8 = 3;
 
-/// Where a datagram is sent, and what it begins with.
+/// The route of a datagram: its next hop, and the data for its relay header if it is relayed.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Way {
     pub(crate) to: SocketAddr,
-    /// The numbers of this node and of the peer, if other nodes pass the datagram on.
+    /// The node numbers of this node and of the peer, if the datagram is relayed.
     ends: Option<[u32; 2]>,
 }
 
@@ -24,17 +24,18 @@ impl Way {
         Way { to, ends: None }
     }
 
-    /// `relay` is the address of the first node that passes the datagram on, `ends` the numbers of this node and of the peer.
+    /// Returns a relayed route. `relay` is the address of the first relay, and `ends` has the node numbers of this node and of
+    /// the peer.
     pub(crate) fn through(relay: SocketAddr, ends: [u32; 2]) -> Way {
         Way { to: relay, ends: Some(ends) }
     }
 
-    /// Bytes before the frame or handshake that it carries.
+    /// Returns the length of the relay header, or 0 for a direct route.
     pub(crate) fn overhead(&self) -> usize {
         if self.ends.is_some() { HEADER } else { 0 }
     }
 
-    /// Writes what the datagram begins with, and returns the rest. `queue` is that of the receiver.
+    /// Writes the relay header if the route needs one, and returns the rest of the datagram. `queue` is the receiver's queue.
     pub(crate) fn begin<'a>(&self, datagram: &'a mut [u8], queue: u8) -> &'a mut [u8] {
         let Some([source, destination]) = self.ends else { return datagram };
         let Some((place, rest)) = datagram.split_first_chunk_mut::<HEADER>() else { return &mut [] };
@@ -44,23 +45,23 @@ impl Way {
     }
 }
 
-/// The way to a peer through another node.
+/// A path to a peer through a relay.
 #[derive(Debug)]
 pub(crate) struct Detour {
     pub(crate) relay: NodeId,
-    /// All sizes are those of datagrams as they leave this node.
+    /// The probing state. Its datagram sizes include the relay header.
     pub(crate) path: Path,
 }
 
 impl Detour {
-    /// `limit` is the largest datagram that the link to the relay takes.
+    /// `limit` is the largest datagram that the link to the relay accepts.
     pub(crate) fn new(relay: NodeId, limit: u16, now: Moment) -> Detour {
         Detour { relay, path: Path::new(limit, now) }
     }
 
-    /// Tells probes through this node from others.
+    /// Returns a value that distinguishes probes through this relay from other probes.
     pub(crate) fn token(&self) -> u64 {
-        // Never 0, which stands for none.
+        // Never 0, because 0 identifies the direct path.
         self.relay.bytes().first_chunk().map_or(1, |bytes| u64::from_be_bytes(*bytes) | 1)
     }
 }

@@ -1,11 +1,11 @@
-//! Which of the last frames have come, so that none counts twice.
+//! Replay protection: a sliding window that records which recent frames were received.
 
 use tartan_handshake::SLEEVE_WINDOW;
 
-/// One more than the window needs: the newest one is never full (RFC 6479).
+/// The number of 64-bit blocks. It is one more than the window needs, because the newest block is only partly used (RFC 6479).
 const BLOCKS: usize = SLEEVE_WINDOW as usize / 64 + 1;
 
-/// The frames of one sender that came, as a ring of bits.
+/// The counters that were received from one sender, as a circular bitmap.
 #[derive(Debug, Clone)]
 pub(crate) struct ReplayWindow {
     newest: u64,
@@ -19,7 +19,7 @@ impl Default for ReplayWindow {
 }
 
 impl ReplayWindow {
-    /// Takes note of a frame that was proven genuine. False if it came before, or is too old to tell.
+    /// Records the counter of an authenticated frame. Returns false if the frame is a duplicate or is older than the window.
     pub(crate) fn accept(&mut self, counter: u64) -> bool {
         if self.newest.saturating_sub(counter) >= u64::from(SLEEVE_WINDOW) {
             return false;

@@ -1,4 +1,4 @@
-//! One call of gRPC: what it may take, its message, and the answer (gRPC, "gRPC over HTTP2").
+//! A single gRPC call: its resource limits, its request message and its response (gRPC, "gRPC over HTTP2").
 
 use std::convert::Infallible;
 use std::future::{Ready, ready};
@@ -14,18 +14,18 @@ use crate::message::{CheckRequest, CheckResponse};
 use crate::quota::{Claim, Limit, Quota};
 use crate::{Answer, Check};
 
-/// The longest message in bytes.
+/// Maximum size of a request message, in bytes.
 pub const MAX_MESSAGE: usize = 1 << 20;
-/// Calls of one pod that are open at once; more are refused.
+/// Maximum number of concurrent calls per pod. Further calls are rejected.
 pub const MAX_CALLS: usize = 1000;
 const CALLS: Limit = Limit { guaranteed: 64, pod: MAX_CALLS, node: 8 * MAX_CALLS };
-/// What their messages take together.
+/// Limits on the total size of the messages of all open calls, in bytes.
 const BYTES: Limit = Limit { guaranteed: MAX_MESSAGE / 8, pod: 8 * MAX_MESSAGE, node: 32 * MAX_MESSAGE };
 
 const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 
-/// Why a call has no answer.
+/// The gRPC error with which a call fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Failure {
     InvalidArgument,
@@ -35,7 +35,7 @@ pub(crate) enum Failure {
 }
 
 impl Failure {
-    /// Its number in the protocol.
+    /// Returns the gRPC status code.
     fn status(self) -> HeaderValue {
         HeaderValue::from_static(match self {
             Failure::InvalidArgument => "3",
@@ -46,14 +46,14 @@ impl Failure {
     }
 }
 
-/// What the open calls of a pod take.
+/// The quotas for a pod's open calls: their number, and the size of their messages.
 #[derive(Debug)]
 pub(crate) struct Load {
     calls: Quota,
     bytes: Quota,
 }
 
-/// The part of one call, given back at its end.
+/// The quota that one call holds. It is released when the call ends.
 pub(crate) struct Share {
     _call: Claim,
     bytes: Claim,
@@ -66,25 +66,25 @@ impl Default for Load {
 }
 
 impl Load {
-    /// The load of another pod of the same node.
+    /// Returns the quotas for another pod, which share the node-wide limits with these.
     pub(crate) fn sibling(&self) -> Load {
         Load { calls: self.calls.sibling(), bytes: self.bytes.sibling() }
     }
 
-    /// Begins a call, if there is room for another.
+    /// Reserves quota for a new call. Fails if too many calls are open.
     pub(crate) fn begin(&self) -> Result<Share, Failure> {
-        // There is room again in a moment, and proxies only repeat what is unavailable.
+        // Use UNAVAILABLE because the overload is brief, and proxies retry only calls with that status.
         let call = self.calls.take_one().ok_or(Failure::Unavailable)?;
         Ok(Share { _call: call, bytes: self.bytes.claim() })
     }
 }
 
 impl Share {
-    /// Reads what the proxy says.
+    /// Reads and decodes the proxy's request, charging its size to the quota.
     pub(crate) async fn read(&mut self, mut body: Incoming) -> Result<Check, Failure> {
         let mut bytes = Vec::new();
         while let Some(frame) = body.frame().await {
-            // The proxy has given up.
+            // A read error means that the proxy has canceled the call.
             let frame = frame.map_err(|_| Failure::Unavailable)?;
             if let Ok(data) = frame.into_data() {
                 self.take(data.len())?;
@@ -103,11 +103,11 @@ impl Share {
     }
 }
 
-/// A message with its status behind it, or nothing.
+/// The response body: either a message followed by trailers with the gRPC status, or empty.
 pub(crate) type Body =
     Either<WithTrailers<Full<Bytes>, Ready<Option<Result<HeaderMap, Infallible>>>>, Empty<Bytes>>;
 
-/// The response for an answer. Where there is none, the status stands in the head and nothing follows.
+/// Builds the gRPC response. On failure, the status is in the headers and the body is empty.
 pub(crate) fn response(answer: Result<Answer, Failure>) -> Response<Body> {
     let message = answer.and_then(|answer| match answer {
         Answer::Allow(rule) => Ok(CheckResponse::new(true, rule)),
@@ -127,14 +127,14 @@ pub(crate) fn response(answer: Result<Answer, Failure>) -> Response<Body> {
     response
 }
 
-/// A message as it is sent: behind a byte that says whether it is compressed, and its length in four.
+/// Encodes a message with the gRPC prefix: a 1-byte compression flag and a 4-byte length.
 fn frame(message: &CheckResponse) -> Bytes {
     let message = message.encode_to_vec();
     let length = u32::try_from(message.len()).unwrap_or(u32::MAX);
     [[0].as_slice(), &length.to_be_bytes(), &message].concat().into()
 }
 
-/// The message of a call; None if it is compressed, or not exactly one.
+/// Strips the gRPC prefix. Returns `None` unless `bytes` holds exactly one uncompressed message.
 fn unframe(bytes: &[u8]) -> Option<&[u8]> {
     let (&[is_compressed, ref length @ ..], message) = bytes.split_first_chunk::<5>()?;
     let is_whole = u32::from_be_bytes(*length) as usize == message.len();

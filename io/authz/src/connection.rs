@@ -1,8 +1,8 @@
 //! Bounds the memory of one HTTP/2 connection.
 //!
-//! HTTP/2 queues answers without a limit while a client sends requests and does not read, and a connection keeps room for the
-//! most streams that it ever had open. So a connection is not read while it cannot be written, and its peak of open streams
-//! counts against its pod for as long as it lasts.
+//! HTTP/2 queues responses without a limit while a client sends requests and does not read. A connection also keeps memory for
+//! the highest number of streams that it ever had open. Therefore reading pauses while writing is blocked, and a connection's
+//! peak number of streams counts against its pod's quota until it closes.
 
 use std::future::Future;
 use std::io;
@@ -17,18 +17,18 @@ use tokio::task::JoinSet;
 
 use crate::quota::Claim;
 
-/// Runs the streams of one connection. They end with it.
+/// An executor for the streams of one connection. Their tasks are aborted when the connection ends.
 #[derive(Clone)]
 pub(crate) struct Streams(Arc<Mutex<Running>>);
 
 struct Running {
     tasks: JoinSet<()>,
     peak: Claim,
-    /// The pod had no room for another stream, so the connection has to end.
+    /// True if a stream exceeded the pod's quota, so that the connection must be closed.
     is_over_limit: bool,
 }
 
-/// A socket that is not read while its peer does not read, or has opened too many streams.
+/// A socket that stops reading while writes are blocked, and fails once the client has opened too many streams.
 pub(crate) struct PacedSocket {
     socket: UnixStream,
     streams: Streams,

@@ -1,7 +1,8 @@
-//! The header `x-forwarded-client-cert` (Envoy, "HTTP header manipulation"): an element for each proxy on the way, in each
-//! some pairs of key and value.
+//! Parses the `x-forwarded-client-cert` header (Envoy, "HTTP header manipulation"). It has one element of key-value pairs for
+//! each proxy that the request passed.
 
-/// The client's URI in the last element, which the proxy that asks has written itself; empty if it names none.
+/// Returns the client's URI from the last element, which the calling proxy wrote itself. Returns an empty string if that
+/// element has no URI.
 pub(crate) fn last_uri(header: &str) -> &str {
     let last = parts(header, ',').last().unwrap_or_default();
     let mut pairs = parts(last, ';').filter_map(|pair| pair.split_once('='));
@@ -9,7 +10,7 @@ pub(crate) fn last_uri(header: &str) -> &str {
     uri.map_or("", |(_, value)| value.trim().trim_matches('"'))
 }
 
-/// The text in parts. Separators within quotes are none.
+/// Splits the text at `separator`, ignoring separators inside quotes.
 fn parts(text: &str, separator: char) -> impl Iterator<Item = &str> {
     let (mut is_quoted, mut is_escaped) = (false, false);
     text.split(move |letter: char| {

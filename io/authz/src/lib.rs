@@ -1,7 +1,9 @@
-//! Envoy's external authorization (`envoy.service.auth.v3`): a proxy asks about each request, and a [`Judge`] answers.
+//! A server for Envoy's external authorization API (`envoy.service.auth.v3`). A proxy sends a check for each request, and a
+//! [`Judge`] allows or denies it.
 //!
-//! One thread serves the listeners of all pods. It speaks gRPC by hand, as there is one method with one message each way.
-//! Whatever goes wrong is an error to Envoy and never an answer, so that a proxy can tell "forbidden" from "nobody there".
+//! One thread serves the listeners of all pods. gRPC is implemented by hand, because there is only one unary method. Every
+//! failure is reported to Envoy as an error and never as a verdict, so that a proxy can distinguish "forbidden" from
+//! "unavailable".
 
 mod call;
 mod connection;
@@ -19,27 +21,27 @@ pub use call::{MAX_CALLS, MAX_MESSAGE};
 pub use reply::{Answer, Reply};
 pub use server::{MAX_CONNECTIONS, Server};
 
-/// Decides about what proxies ask.
+/// Evaluates the authorization checks that proxies send.
 pub trait Judge: Send + Sync + 'static {
-    /// Answers a proxy of the pod that has this number. It runs on the server's thread, and must not wait there: the reply may
-    /// be sent later, and from elsewhere.
+    /// Evaluates a check from a proxy in the pod with the number `pod`. This runs on the server's thread and must not block.
+    /// The reply may be sent later, from any thread.
     fn judge(&self, pod: u64, check: Check, reply: Reply);
 }
 
-/// What a proxy says of a request, or of a TCP connection at its first byte.
+/// A proxy's description of an HTTP request, or of a TCP connection when its first byte arrives.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Check {
-    /// The client's end of the connection; None if that is no IP address.
+    /// The client's address and port, or `None` if it is not an IP address.
     pub client: Option<SocketAddr>,
-    /// The end that the client called.
+    /// The address and port that the client connected to.
     pub server: Option<SocketAddr>,
-    /// Whom the client's certificate names; empty without one.
+    /// The identity in the client's certificate. Empty if there is no certificate.
     pub principal: String,
-    /// The same of the proxy's own certificate.
+    /// The identity in the proxy's own certificate. Empty if there is no certificate.
     pub own_principal: String,
-    /// The client's URI as a waypoint forwards it: of the last element of `x-forwarded-client-cert`. Anybody can send that
-    /// header to a sidecar.
+    /// The client's URI as forwarded by a waypoint proxy, from the last element of `x-forwarded-client-cert`. Do not trust it
+    /// from a sidecar, to which any client can send that header.
     pub forwarded: String,
-    /// The request; None for a TCP connection.
+    /// The HTTP request, or `None` for a TCP connection.
     pub http: Option<HttpRequest>,
 }

@@ -1,6 +1,7 @@
-//! The messages of `envoy/service/auth/v3/external_auth.proto` and `attribute_context.proto`, as far as they are used here.
+//! The subset of the protobuf messages in `envoy/service/auth/v3/external_auth.proto` and `attribute_context.proto` that the
+//! server uses.
 //!
-//! They are written by hand, so that a build needs no protobuf compiler. Fields that are left out are skipped.
+//! They are written by hand, so that a build needs no protobuf compiler. The decoder skips fields that are not declared here.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -11,11 +12,11 @@ use tartan_objects::http::HttpRequest;
 use crate::Check;
 use crate::forwarded::last_uri;
 
-/// The status of a call that may not be (google/rpc/code.proto, `PERMISSION_DENIED`). Envoy answers 403 by itself.
+/// The status code of a denied request (google/rpc/code.proto, `PERMISSION_DENIED`). Envoy then responds with 403.
 const DENIED: i32 = 7;
 /// The key of the deciding rule in Envoy's dynamic metadata.
 const RULE: &str = "rule";
-/// The only header that is read.
+/// The only HTTP header of the checked request that the server reads.
 const FORWARDED: &str = "x-forwarded-client-cert";
 
 #[derive(Clone, PartialEq, Message)]
@@ -68,7 +69,7 @@ struct Http {
     method: String,
     #[prost(btree_map = "string, string", tag = "3")]
     headers: BTreeMap<String, String>,
-    /// With the query.
+    /// The request path, including the query string.
     #[prost(string, tag = "4")]
     path: String,
     #[prost(string, tag = "5")]
@@ -79,7 +80,7 @@ struct Http {
 pub(crate) struct CheckResponse {
     #[prost(message, optional, tag = "1")]
     status: Option<Status>,
-    /// Envoy's access log can show it.
+    /// Dynamic metadata, which Envoy's access log can show.
     #[prost(message, optional, tag = "4")]
     metadata: Option<Struct>,
 }
@@ -97,7 +98,7 @@ struct Struct {
     fields: BTreeMap<String, Value>,
 }
 
-/// `google.protobuf.Value`, as far as it is a text.
+/// `google.protobuf.Value`, limited to its string variant.
 #[derive(Clone, PartialEq, Message)]
 struct Value {
     #[prost(string, optional, tag = "3")]
@@ -105,7 +106,7 @@ struct Value {
 }
 
 impl CheckResponse {
-    /// Says whether the call may be, and by which rule.
+    /// Returns a response with the verdict and the rule that decided it.
     pub(crate) fn new(is_allowed: bool, rule: String) -> CheckResponse {
         let code = if is_allowed { 0 } else { DENIED };
         let fields = BTreeMap::from([(RULE.to_owned(), Value { text: Some(rule) })]);
@@ -133,7 +134,7 @@ impl From<CheckRequest> for Check {
 impl Peer {
     fn socket(&self) -> Option<SocketAddr> {
         let SocketAddress { address, port } = self.address.as_ref()?.socket.as_ref()?;
-        // A listener of IPv6 may take IPv4, too.
+        // A dual-stack listener reports IPv4 addresses as IPv4-mapped IPv6 addresses.
         let address = address.parse::<IpAddr>().ok()?.to_canonical();
         Some(SocketAddr::new(address, u16::try_from(*port).ok()?))
     }

@@ -1,4 +1,4 @@
-//! Limits that hold for each pod and for the node, so that neither one pod nor many can exhaust the agent.
+//! Resource limits per pod and per node, so that neither one pod nor many can exhaust the agent.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// How much of one resource may be in use.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Limit {
-    /// The amount that a pod gets however much the others use.
+    /// The amount that a pod can always use, regardless of other pods.
     pub(crate) guaranteed: usize,
-    /// The most for one pod.
+    /// The maximum for one pod.
     pub(crate) pod: usize,
     /// Once all pods together use this much, each gets only its guaranteed part.
     pub(crate) node: usize,
@@ -22,7 +22,7 @@ pub(crate) struct Quota {
     node: Arc<AtomicUsize>,
 }
 
-/// A part of a quota, which is returned when this is dropped.
+/// A reserved part of a quota. It is released on drop.
 #[derive(Debug)]
 pub(crate) struct Claim {
     quota: Quota,
@@ -30,22 +30,22 @@ pub(crate) struct Claim {
 }
 
 impl Quota {
-    /// The quota of the first pod of a node.
+    /// Creates the quota of a node's first pod. Use `sibling` for further pods.
     pub(crate) fn new(limit: Limit) -> Quota {
         Quota { limit, pod: Arc::default(), node: Arc::default() }
     }
 
-    /// The quota of another pod of the same node.
+    /// Returns a quota for another pod, which shares the node-wide counter with this one.
     pub(crate) fn sibling(&self) -> Quota {
         Quota { pod: Arc::default(), ..self.clone() }
     }
 
-    /// A claim that holds nothing yet.
+    /// Returns an empty claim, which can grow later.
     pub(crate) fn claim(&self) -> Claim {
         Claim { quota: self.clone(), amount: 0 }
     }
 
-    /// Claims one unit, if there is room.
+    /// Claims one unit. Returns `None` if the quota is exhausted.
     pub(crate) fn take_one(&self) -> Option<Claim> {
         let mut claim = self.claim();
         claim.grow(1).then_some(claim)
@@ -57,7 +57,8 @@ impl Claim {
         self.amount
     }
 
-    /// Claims more. Returns false, and claims nothing, if there is no room. One thread serves all pods.
+    /// Increases the claim by `amount`. Returns false, and changes nothing, if that would exceed a limit. The check cannot
+    /// race, because one thread serves all pods.
     pub(crate) fn grow(&mut self, amount: usize) -> bool {
         let Quota { limit, pod, node } = &self.quota;
         let [of_pod, of_node] = [pod, node].map(|used| used.load(Ordering::Relaxed) + amount);

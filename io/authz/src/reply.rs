@@ -1,19 +1,20 @@
-//! Where answers go, and how the work on one can come back to the server's thread.
+//! The verdict on a check, and the handle that sends it or moves its evaluation back to the server's thread.
 
 use tokio::sync::oneshot::{self, Sender};
 
-/// What becomes of a request.
+/// The verdict on a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    /// It may be. The rule that says so is for the proxy's access log: it is dynamic metadata under the key `rule`.
+    /// The request is allowed by the named rule. The proxy gets the name for its access log, as dynamic metadata under the key
+    /// `rule`.
     Allow(String),
-    /// It may not. The client gets status 403 and nothing else.
+    /// The request is denied by the named rule. The client gets only status 403.
     Deny(String),
-    /// Nobody can say now. To the proxy that is an error, not a denial.
+    /// The request cannot be evaluated now. The proxy sees an error, not a denial.
     Unavailable,
 }
 
-/// Where the answer to one request goes, from any thread. Dropped, it is [`Answer::Unavailable`].
+/// A handle that answers one request, from any thread. Dropping it sends [`Answer::Unavailable`].
 pub struct Reply(Sender<Step>);
 
 enum Step {
@@ -22,18 +23,18 @@ enum Step {
 }
 
 impl Reply {
-    /// Sends the answer. The proxy may have given up, which is its own affair.
+    /// Sends the answer. Does nothing if the proxy has already canceled the call.
     pub fn send(self, answer: Answer) {
         let _ = self.0.send(Step::Answer(answer));
     }
 
-    /// Goes on with the work on the server's thread, where another reply takes the place of this one.
+    /// Runs `work` on the server's thread, and passes it a new `Reply` that replaces this one.
     pub fn resume(self, work: impl FnOnce(Reply) + Send + 'static) {
         let _ = self.0.send(Step::Work(Box::new(work)));
     }
 }
 
-/// Has `judge` answer, and waits for that.
+/// Calls `judge` and waits for its answer, running any work that is sent back with [`Reply::resume`].
 pub(crate) async fn answer(judge: impl FnOnce(Reply)) -> Answer {
     let (sender, mut outcome) = oneshot::channel();
     judge(Reply(sender));

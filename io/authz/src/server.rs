@@ -1,4 +1,4 @@
-//! Serves proxies: a listener for each pod, and HTTP/2 on its connections.
+//! The authorization server, with one listener for each pod and HTTP/2 on its connections.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -24,19 +24,19 @@ use crate::quota::{Limit, Quota};
 use crate::reply::answer;
 use crate::{Answer, Judge};
 
-/// Connections of one pod; more are closed at once. Envoy has one for each of its threads.
+/// Maximum number of connections per pod. Further ones are closed immediately. Envoy opens one for each worker thread.
 pub const MAX_CONNECTIONS: usize = 256;
 const CONNECTIONS: Limit = Limit { guaranteed: 64, pod: MAX_CONNECTIONS, node: 8 * MAX_CONNECTIONS };
-/// The sum of the most streams that each connection has had open. A connection that exceeds it is closed.
+/// Limits on the sum of all connections' peak numbers of open streams. A connection that exceeds a limit is closed.
 const STREAMS: Limit = Limit { guaranteed: 256, pod: 4 * MAX_CALLS, node: 16 * MAX_CALLS };
-/// How many bytes of messages a connection may send before they are counted.
+/// The HTTP/2 connection window: how many bytes a client can send before they are charged to its quota.
 const WINDOW: u32 = 65_535;
-/// The only method.
+/// The path of the only supported gRPC method.
 const CHECK: &str = "/envoy.service.auth.v3.Authorization/Check";
-/// How long to wait after a connection could not be taken.
+/// How long to wait before retrying after `accept` fails.
 const REST: Duration = Duration::from_millis(100);
 
-/// The thread that serves proxies. It ends with this, and everything that it has open.
+/// The thread that serves proxies. Dropping the server stops the thread and closes all its sockets.
 pub struct Server {
     runtime: Runtime,
     judge: Arc<dyn Judge>,
@@ -51,11 +51,11 @@ struct Quotas {
     load: Load,
 }
 
-/// For each pod the task that takes its connections, and theirs.
+/// The tasks of each pod: one that accepts connections, and one for each connection.
 #[derive(Default)]
 struct Pods(Mutex<BTreeMap<u64, JoinSet<()>>>);
 
-/// A pod as its connections know it.
+/// The state that all connections of one pod share.
 struct Pod {
     number: u64,
     judge: Arc<dyn Judge>,
@@ -63,7 +63,7 @@ struct Pod {
 }
 
 impl Quotas {
-    /// The quotas of another pod of the same node.
+    /// Returns the quotas for another pod, which share the node-wide limits with these.
     fn sibling(&self) -> Quotas {
         let Quotas { connections, streams, load } = self;
         Quotas { connections: connections.sibling(), streams: streams.sibling(), load: load.sibling() }
@@ -71,10 +71,10 @@ impl Quotas {
 }
 
 impl Server {
-    /// Starts the thread.
+    /// Starts the server's thread.
     ///
     /// # Errors
-    /// When the system has no room for another thread or descriptor.
+    /// Fails if the thread or its file descriptors cannot be created.
     pub fn start(judge: Arc<dyn Judge>) -> io::Result<Server> {
         let quotas = Quotas {
             connections: Quota::new(CONNECTIONS),
@@ -84,10 +84,10 @@ impl Server {
         Ok(Server { runtime: Runtime::start("authorizer")?, judge, pods: Arc::default(), quotas })
     }
 
-    /// Serves the proxies that connect to a listener, under this number.
+    /// Serves the proxies that connect to `listener`. Their checks are attributed to the pod number `pod`.
     ///
     /// # Errors
-    /// When the system has no room for it.
+    /// Fails if the listener cannot be registered, or the server's thread has stopped.
     pub fn open(&self, pod: u64, listener: UnixListener) -> io::Result<()> {
         listener.set_nonblocking(true)?;
         let (pods, judge, quotas) = (self.pods.clone(), self.judge.clone(), self.quotas.sibling());
@@ -103,7 +103,8 @@ impl Server {
         opened.unwrap_or_else(|| Err(io::Error::other("the proxy authorization thread has stopped")))
     }
 
-    /// Closes a pod's listener and all its connections. When this returns, nothing keeps the network namespace any more.
+    /// Closes a pod's listener and all its connections. When this returns, the server no longer holds a reference to the pod's
+    /// network namespace.
     pub fn close(&self, pod: u64) {
         let tasks = self.pods.lock().remove(&pod);
         if let Some(mut tasks) = tasks {
@@ -141,7 +142,7 @@ async fn accept(listener: AsyncListener, pod: Arc<Pod>, pods: Arc<Pods>) {
 async fn connection(stream: UnixStream, pod: Arc<Pod>) {
     let Some(_connection) = pod.quotas.connections.take_one() else { return };
     let streams = Streams::new(pod.quotas.streams.claim());
-    // The headers are dropped at once: they count against no limit.
+    // Drop the request headers immediately, because no quota covers their memory.
     let service = service_fn(move |request: Request<Incoming>| {
         let is_known = request.uri().path() == CHECK;
         serve(is_known.then(|| request.into_body()), pod.clone())
@@ -149,7 +150,7 @@ async fn connection(stream: UnixStream, pod: Arc<Pod>) {
     let served = http2::Builder::new(streams.clone())
         .initial_connection_window_size(WINDOW)
         .max_concurrent_streams(MAX_CALLS as u32)
-        // A proxy gives up all its calls at once if this thread was busy for too long. That must not end the connection.
+        // A proxy cancels all its calls at once if this thread was busy for too long. That must not close the connection.
         .max_pending_accept_reset_streams(MAX_CALLS)
         .serve_connection(TokioIo::new(PacedSocket::new(stream, streams)), service);
     if let Err(error) = served.await {
@@ -157,7 +158,7 @@ async fn connection(stream: UnixStream, pod: Arc<Pod>) {
     }
 }
 
-/// Answers a call; `body` is None if its method is unknown.
+/// Answers a gRPC call. `body` is `None` if the method is unknown.
 async fn serve(body: Option<Incoming>, pod: Arc<Pod>) -> Result<Response<Body>, Infallible> {
     let answer = match body {
         Some(body) => pod.check(body).await,

@@ -1,10 +1,10 @@
-//! A proxy that asks as Envoy does gets the judge's answer or an error, whatever it sends.
+//! Tests that a client that behaves like Envoy always gets either a verdict or an error, whatever it sends.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "a test fails by panicking"
 )]
 
 use std::io::Read;
@@ -80,7 +80,7 @@ fn the_judge_learns_what_envoy_says_and_envoy_which_rule_decides() {
     for (request, code) in [(http("GET"), &[][..]), (http("POST"), &[8, 7][..]), (Vec::new(), &[][..])] {
         let (status, message) = proxy.check(&[ends.clone(), request].concat());
         assert_eq!(status, OK);
-        // The status comes first, and the rule stands in the metadata.
+        // The response starts with the status, and has the rule in its metadata.
         assert!(message[5..].starts_with(&field(1, code)), "{message:?}");
         assert!(message.ends_with(b"shop/web, rule 0"), "{message:?}");
     }
@@ -113,7 +113,7 @@ fn what_cannot_be_judged_is_an_error_and_no_denial() {
         assert_eq!(status(CHECK, wrong.clone()), INVALID_ARGUMENT, "{wrong:?}");
     }
     assert_eq!(status(CHECK, framed(&[0].repeat(MAX_MESSAGE))), RESOURCE_EXHAUSTED);
-    // The connection lives on.
+    // The connection is still usable after these errors.
     assert_eq!(proxy.check(&[]).0, UNAVAILABLE);
 }
 
@@ -139,9 +139,9 @@ fn a_pod_that_is_closed_has_no_connection_left() {
     let mut silent = UnixStream::connect(pods.socket(1)).unwrap();
     pods.server.close(1);
     assert!(one.call(CHECK, framed(&[])).is_err());
-    // It gets what the server says first, and the end.
+    // Reading returns the server's initial frames and then the end of the stream, instead of blocking.
     silent.read_to_end(&mut Vec::new()).ok();
-    assert!(UnixStream::connect(pods.socket(1)).is_err(), "nobody listens any more");
+    assert!(UnixStream::connect(pods.socket(1)).is_err(), "the listener must be closed");
     assert_eq!(other.check(&[]).0, OK);
 }
 
@@ -168,13 +168,13 @@ fn a_connection_outlives_calls_that_were_given_up_while_the_thread_was_busy() {
         while begins.try_recv().is_err() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        // The thread takes none of these before they are given up.
+        // The server's thread is blocked, so these calls time out before it accepts them.
         let given_up = |_| tokio::spawn(tokio::time::timeout(Duration::from_millis(200), call()));
         let calls: Vec<_> = (0..100).map(given_up).collect();
         for call in calls {
-            assert!(call.await.unwrap().is_err(), "nobody answers");
+            assert!(call.await.unwrap().is_err(), "the call must time out");
         }
-        // The proxy says so.
+        // Give the proxy time to send its stream resets.
         tokio::time::sleep(Duration::from_millis(200)).await;
     });
     drop(closed);
@@ -201,11 +201,11 @@ fn a_pod_has_so_many_connections_and_open_calls_and_no_more() {
         }
     });
     assert_eq!(next.check(&[]).0, UNAVAILABLE, "the proxy may try again");
-    assert_eq!(other.check(&[]).0, OK, "another pod has its own");
-    // Two are there already.
+    assert_eq!(other.check(&[]).0, OK, "another pod has its own quota");
+    // The pod already has two connections.
     let connect = |_| UnixStream::connect(pods.socket(1)).unwrap();
     let _connections: Vec<UnixStream> = (2..MAX_CONNECTIONS).map(connect).collect();
     let mut surplus = connect(0);
     surplus.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-    assert_eq!(surplus.read(&mut [0]).unwrap(), 0, "it is closed before anything is said");
+    assert_eq!(surplus.read(&mut [0]).unwrap(), 0, "the excess connection must be closed without any data");
 }

@@ -11,19 +11,19 @@ use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, 
 
 use crate::listener::mark;
 
-/// The port that packets go to.
+/// The destination port of BFD control packets.
 pub(crate) const PORT: u16 = 3784;
-/// The ports that packets come from.
+/// The allowed source ports of BFD control packets.
 const SOURCE_PORTS: RangeInclusive<u16> = 49152..=u16::MAX;
-/// What packets are sent with, and must arrive with: no router has passed them on then, and nobody beyond the link can
-/// forge them.
+/// The TTL that packets are sent with and must arrive with. It proves that no router forwarded them, so hosts outside the link
+/// cannot forge them.
 const TTL: i32 = 255;
-/// Room for a datagram. The longest packet has 52 bytes, with authentication.
+/// The size of the receive buffer. The longest BFD packet has 52 bytes, with authentication.
 const LONGEST: usize = 64;
-/// How many datagrams are taken in one go.
+/// Maximum number of datagrams that one call of `receive` reads.
 const BATCH: usize = 512;
 
-/// The sockets of one of this node's addresses.
+/// The BFD sockets for one local address.
 #[derive(Debug)]
 pub(crate) struct BfdSocket {
     address: IpAddr,
@@ -32,10 +32,10 @@ pub(crate) struct BfdSocket {
 }
 
 impl BfdSocket {
-    /// Opens the sockets of an address.
+    /// Opens the receiving and the sending socket on a local address.
     ///
     /// # Errors
-    /// When another program has the port.
+    /// Fails if a socket cannot be bound, usually because another program uses the BFD port.
     pub(crate) fn open(address: IpAddr) -> io::Result<BfdSocket> {
         let receiver = UdpSocket::bind((address, PORT))?;
         let is_free = |bound: &io::Result<UdpSocket>| {
@@ -55,29 +55,29 @@ impl BfdSocket {
         Ok(BfdSocket { address, receiver, sender })
     }
 
-    /// The address that they are bound to.
+    /// Returns the local address that the sockets are bound to.
     pub(crate) fn address(&self) -> IpAddr {
         self.address
     }
 
-    /// Readable when datagrams wait.
+    /// Returns the file descriptor to poll for incoming datagrams.
     pub(crate) fn fd(&self) -> BorrowedFd<'_> {
         self.receiver.as_fd()
     }
 
-    /// Sends a datagram. One that cannot be sent is lost like one that is lost on its way.
+    /// Sends a datagram. Errors are ignored, because BFD treats them like packet loss.
     pub(crate) fn send(&self, to: IpAddr, datagram: &[u8]) {
         let _ = self.sender.send_to(datagram, (to, PORT));
     }
 
-    /// Returns the datagrams of systems on this link, each with its sender.
+    /// Returns the pending datagrams from hosts on the local link, each with its source address.
     pub(crate) fn receive(&self) -> Vec<(IpAddr, Vec<u8>)> {
         let mut received = Vec::new();
         for _ in 0..BATCH {
             match receive(&self.receiver) {
                 Ok(datagram) => received.extend(datagram),
                 Err(Errno::EAGAIN) => break,
-                // The kernel reports an error once.
+                // The kernel reports each socket error only once, so keep reading.
                 Err(_) => {}
             }
         }
@@ -85,7 +85,7 @@ impl BfdSocket {
     }
 }
 
-/// Receives a datagram; None if a router has passed it on.
+/// Receives a datagram. Returns `None` if its TTL shows that a router forwarded it.
 fn receive(socket: &UdpSocket) -> nix::Result<Option<(IpAddr, Vec<u8>)>> {
     let mut buffer = [0; LONGEST];
     let mut parts = [IoSliceMut::new(&mut buffer)];

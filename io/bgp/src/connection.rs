@@ -4,41 +4,44 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, TcpStream};
 use std::time::Duration;
 
-/// How much is read at once.
+/// Maximum number of bytes per read.
 const CHUNK: usize = 1 << 16;
-/// What may wait to be sent. A peer that lets more pile up has stopped reading.
+/// Maximum number of bytes in the send queue. If more accumulate, the peer has stopped reading.
 const MAX_UNSENT: usize = 64 << 20;
-/// How long a peer may take nothing of it. It may send keepalives all the same, so that its hold time does not end (RFC 9687).
+/// How long a peer may read none of the queued data (the send hold timer, RFC 9687). Such a peer can still send keepalives, so
+/// the normal hold timer would not expire.
 const SEND_TIME: Duration = Duration::from_secs(480);
 
-/// A connection, and what it has not taken yet.
+/// A TCP connection with its send queue.
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) peer: IpAddr,
     pub(crate) stream: TcpStream,
-    /// The connection is still being made.
+    /// True until the TCP handshake completes.
     pub(crate) is_connecting: bool,
-    /// It is closed when everything is sent.
+    /// True if the connection is to be closed once the send queue is empty.
     pub(crate) is_closing: bool,
     unsent: Vec<u8>,
-    /// When the socket last took something of it.
+    /// The time at which the socket last accepted queued data.
     taken_at: Duration,
 }
 
 impl Connection {
     pub(crate) fn new(peer: IpAddr, stream: TcpStream, is_connecting: bool) -> Connection {
-        // A short message must not wait until the one before is confirmed: the last one could get lost.
+        // Disable Nagle's algorithm. Otherwise a short message would wait for the previous one's ACK, and the last one could be
+        // lost on close.
         let _ = stream.set_nodelay(true);
         let (unsent, taken_at) = (Vec::new(), Duration::ZERO);
         Connection { peer, stream, is_connecting, is_closing: false, unsent, taken_at }
     }
 
-    /// Whether it waits until the socket is writable.
+    /// Returns true if the socket must be polled for writability.
     pub(crate) fn wants_to_write(&self) -> bool {
         self.is_connecting || !self.unsent.is_empty()
     }
 
-    /// Whether it can be dropped: it is to be closed, and has sent everything that the peer takes.
+    /// Returns true if the connection can be dropped: it is closing, and either all data is sent or the peer has stopped
+    /// reading.
     pub(crate) fn is_over(&self, now: Duration) -> bool {
         self.is_closing && (!self.wants_to_write() || self.is_stuck(now))
     }
@@ -47,10 +50,10 @@ impl Connection {
         now > self.taken_at + SEND_TIME
     }
 
-    /// Sends bytes, or keeps them until the socket takes them.
+    /// Sends bytes, and queues those that the socket does not accept yet.
     ///
     /// # Errors
-    /// When the connection is broken, or the peer does not read.
+    /// Fails if the connection is broken or the peer has stopped reading.
     pub(crate) fn send(&mut self, bytes: &[u8], now: Duration) -> io::Result<()> {
         if self.unsent.is_empty() {
             self.taken_at = now;
@@ -62,10 +65,10 @@ impl Connection {
         self.flush(now)
     }
 
-    /// Sends what waits, as far as the socket takes it.
+    /// Writes as much queued data as the socket accepts.
     ///
     /// # Errors
-    /// When the connection is broken.
+    /// Fails if the connection is broken.
     pub(crate) fn flush(&mut self, now: Duration) -> io::Result<()> {
         let mut sent = 0;
         let outcome = loop {
@@ -87,10 +90,10 @@ impl Connection {
         outcome
     }
 
-    /// Reads what has come; empty if nothing has, None at the end.
+    /// Reads the available data. Returns an empty vector if there is none, and `None` at the end of the stream.
     ///
     /// # Errors
-    /// When the connection is broken.
+    /// Fails if the connection is broken.
     pub(crate) fn read(&mut self) -> io::Result<Option<Vec<u8>>> {
         let mut chunk = vec![0; CHUNK];
         match self.stream.read(&mut chunk) {
@@ -125,10 +128,10 @@ mod tests {
         for hours in 1..4 {
             connection.send(b"x", hours * HOUR).unwrap();
         }
-        // More than the kernel keeps for both sockets. It may take a part of that later.
+        // Send more than the kernel buffers for both sockets. The kernel may still accept a part of it later.
         connection.send(&vec![0; MAX_UNSENT / 2], 4 * HOUR).unwrap();
         assert!((5..1000).any(|hours| connection.send(b"x", hours * HOUR).is_err()));
         connection.is_closing = true;
-        assert!(connection.is_over(1000 * HOUR), "although something waits to be sent");
+        assert!(connection.is_over(1000 * HOUR), "a stuck connection must close despite unsent data");
     }
 }

@@ -1,4 +1,4 @@
-//! Sockets for the BGP speaker ([`tartan_bgp`]): a thread that connects, accepts, and passes bytes, and one for BFD.
+//! Sockets for the BGP speaker ([`tartan_bgp`]): one thread that runs its TCP connections, and one for BFD.
 
 mod bfd;
 mod connection;
@@ -24,18 +24,18 @@ pub use server::Server;
 /// BGP's TCP port.
 pub const PORT: u16 = 179;
 
-/// What the speaker is to do from now on.
+/// The desired configuration of the speaker.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Desired {
     /// The peers, by address.
     pub peers: BTreeMap<IpAddr, PeerConfig>,
-    /// The prefixes that it announces itself, each with its communities.
+    /// The prefixes that the speaker originates, each with its communities.
     pub own: BTreeMap<Cidr, Vec<AnyCommunity>>,
-    /// Those of the peers whose failures BFD notices, by address.
+    /// The peers that are monitored with BFD, by address.
     pub bfd: BTreeMap<IpAddr, Watch>,
 }
 
-/// Prefixes whose route changed, each with its route, which has no next hops if there is none any more.
+/// Changed prefixes, each with its new route. A route without next hops means that the prefix was withdrawn.
 pub type Routes = Vec<(Cidr, LearnedRoute)>;
 
 /// What the speaker reports.
@@ -43,14 +43,15 @@ pub type Routes = Vec<(Cidr, LearnedRoute)>;
 pub enum Report {
     /// Routes changed.
     Routes(Routes),
-    /// All peers have announced their routes since the speaker began, or do not answer.
+    /// Initial convergence is complete: since the speaker started, every peer has either announced its routes or failed to
+    /// answer.
     Settled,
 }
 
 /// Why the speaker cannot run.
 #[derive(Debug, Error)]
 pub enum ServerError {
-    /// The port cannot be listened at.
+    /// The speaker cannot listen on its TCP port.
     #[error("cannot listen on {address} for BGP: {source}{}", hint(source))]
     Listen {
         /// The address and port.
@@ -59,7 +60,7 @@ pub enum ServerError {
         #[source]
         source: io::Error,
     },
-    /// There is no thread or descriptor for it.
+    /// A thread or file descriptor cannot be created.
     #[error("cannot start the BGP speaker")]
     Start(#[source] io::Error),
 }

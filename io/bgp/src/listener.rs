@@ -1,4 +1,4 @@
-//! Accepting and making connections.
+//! Creates and configures the TCP sockets for incoming and outgoing BGP connections.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -11,15 +11,14 @@ use tartan_bgp::{Password, PeerConfig};
 
 use crate::{PORT, ServerError, sys};
 
-/// How many connections may wait to be accepted. When an agent hangs, every other node asks for one
-/// ([`crate::monitor`]).
+/// The listen backlog. It is large because every other node sends a TCP probe when an agent hangs ([`crate::monitor`]).
 const BACKLOG: i32 = 1024;
-/// The TTL of all packets. A router on the same link gets them with this value, and nobody else can send such (RFC 5082).
+/// The TTL of all outgoing packets. Only a sender on the same link can make packets arrive with this value (RFC 5082).
 const TTL: u8 = 255;
-/// The byte of the IP header with the DSCP of routing protocols, 110000 (RFC 4271, appendix E).
+/// The TOS byte with the DSCP for routing protocols, 110000 (RFC 4271, appendix E).
 const ROUTING: i32 = 0b1100_0000;
 
-/// Listens at an address. IPv6 sockets take IPv6 only, so that both families can have one.
+/// Listens on an address. IPv6 sockets are IPv6-only, so that each family can have its own listener.
 pub(crate) fn listen(address: SocketAddr) -> Result<TcpListener, ServerError> {
     let open = || -> io::Result<TcpListener> {
         let socket = socket_for(address)?;
@@ -34,8 +33,8 @@ pub(crate) fn listen(address: SocketAddr) -> Result<TcpListener, ServerError> {
     open().map_err(|source| ServerError::Listen { address, source })
 }
 
-/// Begins to connect, from an address of this side that the peer knows; the socket is writable when that is done. The
-/// kernel checks the peer's packets as its configuration says, and without one not at all.
+/// Starts a nonblocking connection to a peer, from the local address `from` if given. The socket becomes writable when the
+/// attempt ends. The password and TTL security of `config` are applied, if there is one.
 pub(crate) fn connect(
     peer: IpAddr,
     from: Option<IpAddr>,
@@ -55,10 +54,10 @@ pub(crate) fn connect(
     }
 }
 
-/// Has the kernel check the packets of a connection with a peer.
+/// Enables TCP MD5 signatures and TTL security on a socket, if the peer's configuration has them.
 ///
 /// # Errors
-/// When the kernel cannot do that; the connection must not be used then.
+/// Fails if the kernel rejects a socket option. The connection must not be used then.
 pub(crate) fn secure(socket: BorrowedFd<'_>, peer: IpAddr, config: &PeerConfig) -> io::Result<()> {
     if let Some(password) = &config.password {
         sys::set_password(socket, peer, password.bytes())?;
@@ -69,11 +68,11 @@ pub(crate) fn secure(socket: BorrowedFd<'_>, peer: IpAddr, config: &PeerConfig) 
     Ok(())
 }
 
-/// Has listening sockets ask connections from a peer for a password, or for none. The kernel checks it before a connection
-/// is accepted.
+/// Sets or removes the TCP MD5 password that the listeners require from a peer. The kernel checks it before a connection is
+/// accepted.
 ///
 /// # Errors
-/// When the kernel cannot do that.
+/// Fails if the kernel rejects the socket option.
 pub(crate) fn expect_password(
     listeners: &[TcpListener],
     peer: IpAddr,
@@ -89,17 +88,17 @@ pub(crate) fn expect_password(
         .try_for_each(|listener| sys::set_password(listener.as_fd(), peer, password))
 }
 
-/// Marks a socket's packets as those of a routing protocol: on a full link, switches can drop others first. `family` is an
-/// address of the socket's family.
+/// Sets the DSCP for routing protocols on a socket, so that switches can drop other packets first on a congested link. `family`
+/// is any address of the socket's family.
 pub(crate) fn mark(socket: &impl AsFd, family: IpAddr) {
-    // Without the mark they arrive all the same.
+    // Ignore errors, because packets also arrive without the DSCP.
     let _ = match family {
         IpAddr::V4(_) => setsockopt(socket, sockopt::Ipv4Tos, &ROUTING),
         IpAddr::V6(_) => setsockopt(socket, sockopt::Ipv6TClass, &ROUTING),
     };
 }
 
-/// A socket that does not block. Accepted connections inherit its TTL and its mark.
+/// Creates a nonblocking TCP socket. Accepted connections inherit its TTL and DSCP.
 fn socket_for(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_nonblocking(true)?;

@@ -1,7 +1,7 @@
-//! Runs the monitor of peers: its BFD packets, and its questions to the kernels of nodes.
+//! Runs the peer monitor, which exchanges BFD packets and sends TCP probes to check whether a node's kernel is alive.
 //!
-//! The question is a connection to BGP's port: a refusal also shows that the kernel runs. Firewalls that let BGP pass let
-//! it pass, which many do not do with echo requests.
+//! A probe is a connection attempt to the BGP port. A refused connection also shows that the kernel is running. Firewalls that
+//! allow BGP also allow the probe, whereas many of them block ICMP echo requests.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -20,8 +20,8 @@ use tracing::{debug, warn};
 use crate::bfd::{BfdSocket, PORT};
 use crate::listener::connect;
 
-/// Watches peers on a thread of its own: BFD's packets are in time, whatever the speaker is busy with. Dropped, it tells the
-/// peers that this side stops watching them.
+/// Monitors peers on its own thread, so that BFD packets are sent on time even when the speaker is busy. When dropped, it
+/// notifies the peers that their BFD sessions end.
 #[derive(Debug)]
 pub(crate) struct PeerMonitor {
     commands: Commands<Command>,
@@ -37,15 +37,15 @@ enum Command {
 
 struct Worker<F> {
     monitor: Monitor,
-    /// The peers with a password.
+    /// The monitored peers that have a TCP MD5 password.
     signed: BTreeMap<IpAddr, PeerConfig>,
-    /// This side's addresses that peers know.
+    /// The local addresses by which peers know this node.
     addresses: Vec<IpAddr>,
-    /// None as long as no peer is watched, or another program has the port.
+    /// The BFD sockets. Empty while no peer is monitored, or if another program uses the port.
     sockets: Vec<BfdSocket>,
-    /// The kernels that were asked, each with a connection that it may answer.
+    /// The pending TCP probes, each with its peer.
     questions: Vec<(IpAddr, TcpStream)>,
-    /// Why there are no sockets, as it was logged last.
+    /// The last logged error from opening the sockets, kept so that it is not logged again.
     failure: Option<String>,
     begin: Instant,
     inbox: Inbox<Command>,
@@ -53,10 +53,11 @@ struct Worker<F> {
 }
 
 impl PeerMonitor {
-    /// Starts without peers. `report` gets each peer that BFD is up with, and each that has failed.
+    /// Starts the monitor without peers. `report` is called with `None` when BFD comes up with a peer, and with the cause when
+    /// a peer fails.
     ///
     /// # Errors
-    /// When there is no thread or descriptor for it.
+    /// Fails if the thread or its file descriptor cannot be created.
     pub(crate) fn start(
         addresses: Vec<IpAddr>,
         random: u64,
@@ -78,7 +79,7 @@ impl PeerMonitor {
         Ok(PeerMonitor { commands, thread: Some(thread) })
     }
 
-    /// Replaces the peers, with the settings of their BGP sessions, and those of them that are watched.
+    /// Replaces the peers. `configs` has the BGP settings of all peers, and `watched` has the peers to monitor with BFD.
     pub(crate) fn watch(&self, watched: &BTreeMap<IpAddr, Watch>, configs: &BTreeMap<IpAddr, PeerConfig>) {
         let signed = configs.iter().filter(|(_, config)| config.password.is_some());
         let signed = signed.filter(|(address, _)| watched.contains_key(*address));
@@ -87,7 +88,7 @@ impl PeerMonitor {
         self.commands.send(Command::Watch { peers, signed });
     }
 
-    /// The state of each peer's session; None if the thread has ended.
+    /// Returns the state of each peer's BFD session, or `None` if the thread has ended.
     pub(crate) fn states(&self) -> Option<BTreeMap<IpAddr, State>> {
         let (sender, answer) = channel();
         self.commands.send(Command::Report(sender));
@@ -123,7 +124,7 @@ impl<F: Fn(IpAddr, Option<Failure>)> Worker<F> {
         }
     }
 
-    /// Waits until something has come, somebody has a command, or something is due.
+    /// Blocks until a socket is ready, a command arrives, or a timer is due.
     fn sleep(&self) -> io::Result<()> {
         let sockets = self.sockets.iter().map(|socket| PollFd::new(socket.fd(), PollFlags::POLLIN));
         let questions = self.questions.iter();
@@ -142,13 +143,13 @@ impl<F: Fn(IpAddr, Option<Failure>)> Worker<F> {
         if self.sockets.is_empty() && peers.values().any(Option::is_some) {
             self.open_sockets();
         }
-        // Without sockets no session comes up, and each would wake the thread every second.
+        // Without sockets, configure no peers: their sessions could not come up, and each would wake the thread every second.
         let none = BTreeMap::new();
         self.monitor.set_peers(if self.sockets.is_empty() { &none } else { peers }, now);
         self.signed = signed;
     }
 
-    /// Tells all peers that this side stops watching them.
+    /// Notifies all peers that their BFD sessions end.
     fn stop(&mut self) {
         self.monitor.stop();
         for output in self.monitor.take_outputs() {
@@ -158,10 +159,10 @@ impl<F: Fn(IpAddr, Option<Failure>)> Worker<F> {
         }
     }
 
-    /// Takes in what has come, sends what is due, and reports whom it can reach.
+    /// Processes received packets and probe results, sends the packets that are due, and reports peers that came up or failed.
     fn exchange(&mut self, now: Duration) {
         let Worker { monitor, sockets, questions, .. } = self;
-        // Before the time is looked at: what came while the thread had to wait for a processor is not missing.
+        // Receive before checking timers, so that packets that arrived while the thread waited for a CPU do not count as lost.
         for (from, datagram) in sockets.iter().flat_map(BfdSocket::receive) {
             monitor.receive(from, &datagram, now);
         }
@@ -191,7 +192,7 @@ impl<F: Fn(IpAddr, Option<Failure>)> Worker<F> {
             }
         }
         if self.monitor.deadline().is_none() {
-            // Nobody is watched any more: another program may have the port.
+            // No peer is monitored any more, so free the port for other programs.
             self.sockets.clear();
         }
     }
@@ -227,12 +228,12 @@ impl<F: Fn(IpAddr, Option<Failure>)> Worker<F> {
         }
     }
 
-    /// Asks a kernel again. It is too late for an answer to the previous question.
+    /// Sends a new TCP probe to a peer's kernel, and abandons the previous one.
     fn ask(&mut self, peer: IpAddr) {
         self.forget_questions(peer);
         let from = self.socket_for(peer).map(BfdSocket::address);
-        // With a password, a kernel answers only a signed question if a process listens, and only an unsigned one if none does
-        // (tcp_v4_send_reset in net/ipv4/tcp_ipv4.c).
+        // If the peer has a password, send both a signed and an unsigned probe. Its kernel answers only the signed one if a
+        // process listens, and only the unsigned one otherwise (tcp_v4_send_reset in net/ipv4/tcp_ipv4.c).
         for config in [None].into_iter().chain(self.signed.get(&peer).map(Some)) {
             match connect(peer, from, config) {
                 Ok(stream) => self.questions.push((peer, stream)),
@@ -246,16 +247,16 @@ impl<F: Fn(IpAddr, Option<Failure>)> Worker<F> {
     }
 }
 
-/// What has become of a question.
+/// The outcome of a TCP probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Answer {
-    /// Nothing yet.
+    /// The probe has not been answered yet.
     Pending,
-    /// A process listens.
+    /// The connection was accepted, so a process listens.
     Accepted,
-    /// The kernel runs, but no process listens.
+    /// The connection was refused: the kernel is running, but no process listens.
     Refused,
-    /// It cannot be answered.
+    /// The connection failed with another error, such as an unreachable host.
     Failed,
 }
 

@@ -1,4 +1,4 @@
-//! Why a session does not come up: errors of connecting, and packets that the kernel drops without an answer.
+//! Explains why a session does not come up, from connection errors and from the kernel's counters of silently dropped packets.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -6,15 +6,15 @@ use std::net::IpAddr;
 
 use tartan_bgp::PeerConfig;
 
-/// The kernel's counters of the network namespace that this thread is in (proc_pid_net(5)).
+/// The file with the kernel's counters for this thread's network namespace (proc_pid_net(5)).
 const COUNTERS: &str = "/proc/thread-self/net/netstat";
 
-/// Says why a connection with a peer could not be made.
+/// Returns a message that explains why connecting to a peer failed.
 pub(crate) fn of_error(error: &io::Error, peer: IpAddr) -> String {
     let is_link_local = matches!(peer, IpAddr::V6(address) if address.is_unicast_link_local());
     match error.kind() {
         ErrorKind::ConnectionRefused => "the peer refuses the connection".into(),
-        // The kernel would have to know the link (`tcp_v6_connect` in net/ipv6/tcp_ipv6.c).
+        // A link-local address would need an interface index (`tcp_v6_connect` in net/ipv6/tcp_ipv6.c).
         ErrorKind::InvalidInput if is_link_local => {
             "cannot connect to a link-local address; configure a different address for the peer".into()
         }
@@ -22,7 +22,7 @@ pub(crate) fn of_error(error: &io::Error, peer: IpAddr) -> String {
     }
 }
 
-/// How many packets the kernel has dropped because of what connections ask for (net/ipv4/proc.c, `snmp4_net_list`).
+/// The numbers of packets that the kernel dropped because of TCP MD5 or minimum TTL checks (net/ipv4/proc.c, `snmp4_net_list`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Drops {
     other_password: u64,
@@ -32,12 +32,12 @@ pub(crate) struct Drops {
 }
 
 impl Drops {
-    /// Reads the counters; all are 0 if that fails, and then nothing is said of them.
+    /// Reads the counters. If that fails, all are 0, so no drops are reported.
     pub(crate) fn read() -> Drops {
         Drops::parse(&fs::read_to_string(COUNTERS).unwrap_or_default())
     }
 
-    /// Takes the counters from a line of names and one of values.
+    /// Parses the two `TcpExt` lines, of which the first has names and the second has values.
     fn parse(text: &str) -> Drops {
         let mut lines = text.lines().filter_map(|line| line.strip_prefix("TcpExt: "));
         let (names, values) = (lines.next().unwrap_or_default(), lines.next().unwrap_or_default());
@@ -54,8 +54,8 @@ impl Drops {
         }
     }
 
-    /// Says why a peer may not answer, by the packets dropped since earlier counters. The kernel counts those of all peers
-    /// together, so only reasons are given that the settings of this one allow.
+    /// Returns a likely reason why a peer does not answer, based on the packets dropped since `before`. The counters cover all
+    /// peers together, so only reasons that are consistent with this peer's settings are returned.
     pub(crate) fn reason_since(&self, before: &Drops, peer: &PeerConfig) -> Option<&'static str> {
         let has_password = peer.password.is_some();
         if has_password && self.other_password > before.other_password {
@@ -78,7 +78,7 @@ mod tests {
 
     use super::*;
 
-    /// The counters of a kernel that has others, too, and other protocols.
+    /// Parses these values from a file that also has unrelated counters and protocols.
     fn drops([other_password, unsigned, signed, low_ttl]: [u64; 4]) -> Drops {
         Drops::parse(&format!(
             "TcpExt: SyncookiesSent TCPMD5NotFound TCPMD5Unexpected TCPMD5Failure TCPMinTTLDrop TCPNew\n\
@@ -119,7 +119,7 @@ mod tests {
         assert!(reason([5, 6, 5, 5], password, false).contains("without a signature"));
         assert!(reason([5, 5, 6, 5], None, false).contains("none is set here"));
         assert!(reason([5, 5, 5, 6], None, true).contains("TTL security"));
-        // They concern another peer.
+        // Drops that do not match this peer's settings must belong to another peer.
         assert_eq!(reason([6, 6, 5, 6], None, false), "");
         assert_eq!(reason([5, 5, 6, 6], password, false), "");
     }

@@ -1,4 +1,4 @@
-//! The thread of the speaker.
+//! The thread that runs the BGP speaker, and the handle that controls it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -26,12 +26,13 @@ use crate::reason::{self, Drops};
 use crate::session_log::SessionLog;
 use crate::{Desired, Report, Routes, ServerError};
 
-/// A running speaker. Dropped, it ends its sessions without a word, so that peers keep its routes for the restart time.
+/// A running speaker. Dropping it closes the sessions without a NOTIFICATION, so that peers keep its routes for the graceful
+/// restart time.
 #[derive(Debug)]
 pub struct Server {
     commands: Arc<Commands<Command>>,
     thread: Option<JoinHandle<()>>,
-    /// It ends after the speaker: by then peers know whether the routes stay.
+    /// The BFD monitor. It stops after the speaker, so that peers already know whether to keep the routes when BFD goes down.
     monitor: PeerMonitor,
 }
 
@@ -52,7 +53,7 @@ enum Command {
         peers: BTreeMap<IpAddr, PeerConfig>,
         answer: Sender<Routes>,
     },
-    /// BFD is up with a peer, or the peer has failed.
+    /// BFD came up with a peer (`None`), or the peer has failed.
     Bfd(IpAddr, Option<Failure>),
     Stop {
         keeps_routes: bool,
@@ -64,10 +65,10 @@ struct Worker<F> {
     peers: BTreeMap<IpAddr, PeerConfig>,
     listeners: Vec<TcpListener>,
     connections: BTreeMap<ConnectionId, Connection>,
-    /// Peers that have sent nothing since a connection was begun, with the kernel's counters of that time.
+    /// Peers that have sent nothing since a connection attempt began, each with the kernel's drop counters at that time.
     silent: BTreeMap<IpAddr, Drops>,
     log: SessionLog,
-    /// This side's addresses that peers know.
+    /// The local addresses by which peers know this node.
     addresses: Vec<IpAddr>,
     next_id: u64,
     begin: Instant,
@@ -76,10 +77,11 @@ struct Worker<F> {
 }
 
 impl Server {
-    /// Starts a speaker that listens at these addresses and has no peers yet. `report` gets what changes.
+    /// Starts a speaker that listens on `listen_at` and has no peers yet. `report` is called with route changes and on initial
+    /// convergence.
     ///
     /// # Errors
-    /// When a port is taken, or there is no thread for it.
+    /// Fails if the speaker cannot listen on an address, or a thread cannot be started.
     pub fn start(
         config: SpeakerConfig,
         is_restarted: bool,
@@ -113,7 +115,7 @@ impl Server {
         Ok(Server { commands, thread: Some(thread.map_err(ServerError::Start)?), monitor })
     }
 
-    /// Replaces the peers and what is announced.
+    /// Replaces the peers, the announced prefixes and the BFD settings.
     pub fn set(&self, Desired { peers, own, bfd }: Desired) {
         self.monitor.watch(&bfd, &peers);
         self.commands.send(Command::Set { peers, own });
@@ -124,35 +126,35 @@ impl Server {
         self.commands.send(Command::Unreachable(next_hops));
     }
 
-    /// The peers as they are now; None if the speaker has ended.
+    /// Returns the current state of each peer, or `None` if the speaker has stopped.
     pub fn peers(&self) -> Option<Vec<PeerReport>> {
         let (sender, answer) = channel();
         self.commands.send(Command::Report(sender));
         answer.recv().ok()
     }
 
-    /// The states of the BFD sessions by peer; None if BFD has ended.
+    /// Returns the state of each peer's BFD session, or `None` if the BFD thread has stopped.
     pub fn bfd_states(&self) -> Option<BTreeMap<IpAddr, bfd::State>> {
         self.monitor.states()
     }
 
-    /// Asks for the paths to all prefixes, or to those within a range, and for at most `max` of them. The channel closes
-    /// without an answer if the speaker has ended.
+    /// Requests at most `max` paths, for all prefixes or only for those within `range`. The channel closes without an answer if
+    /// the speaker has stopped.
     pub fn ask_paths(&self, range: Option<Cidr>, max: usize) -> Receiver<Vec<PathReport>> {
         let (answer, paths) = channel();
         self.commands.send(Command::Paths { range, max, answer });
         paths
     }
 
-    /// Returns the routes that would change with these settings of the peers, if they go on to announce the same; empty if the
-    /// speaker has ended.
+    /// Returns the routes that would change under these peer settings, assuming that the peers' announcements stay the same.
+    /// The result is empty if the speaker has stopped.
     pub fn plan(&self, peers: BTreeMap<IpAddr, PeerConfig>) -> Routes {
         let (answer, routes) = channel();
         self.commands.send(Command::Plan { peers, answer });
         routes.recv().unwrap_or_default()
     }
 
-    /// Withdraws all routes and ends.
+    /// Withdraws all routes and stops the speaker.
     pub fn leave(mut self) {
         self.end(false);
     }
@@ -192,7 +194,7 @@ impl<F: FnMut(Report)> Worker<F> {
                     Command::Paths { range, max, answer } => {
                         let paths =
                             self.speaker.table().report(range).chain(self.speaker.discarded(range)).take(max);
-                        // Whoever asked may have gone away.
+                        // The requester may have dropped the receiver.
                         let _ = answer.send(paths.collect());
                     }
                     Command::Plan { peers, answer } => drop(answer.send(self.speaker.plan(&peers))),
@@ -228,7 +230,7 @@ impl<F: FnMut(Report)> Worker<F> {
                 self.silent.remove(&address);
             }
             let password = password_of(&peers, address);
-            // If the kernel refuses it, connections with the peer are closed as soon as they are made.
+            // If the kernel rejects the password, connections with the peer are closed as soon as they are made.
             if password != password_of(&self.peers, address)
                 && let Err(error) = expect_password(&self.listeners, address, password)
             {
@@ -240,13 +242,14 @@ impl<F: FnMut(Report)> Worker<F> {
         self.peers = peers;
     }
 
-    /// The peers as they are now. Of those that are silent it says what the kernel dropped meanwhile.
+    /// Returns the current state of each peer. For peers that do not answer, it adds a likely cause from the kernel's drop
+    /// counters.
     fn report_peers(&self) -> Vec<PeerReport> {
         let drops = Drops::read();
         let explain = |mut report: PeerReport| {
             let silent = self.silent.get(&report.address).zip(self.peers.get(&report.address));
             if let Some((before, config)) = silent.filter(|_| report.state < State::Established) {
-                // Where the peer waits, only its own kernel counts what it drops.
+                // If the peer is passive, only its own kernel counts the dropped packets, so guess the cause.
                 let is_signed = config.password.is_some() && report.last_error.as_deref() == Some(NO_ANSWER);
                 let guess = is_signed.then_some("the peer may have a different password");
                 if let Some(reason) = drops.reason_since(before, config).or(guess) {
@@ -258,7 +261,7 @@ impl<F: FnMut(Report)> Worker<F> {
         self.speaker.peers().map(explain).collect()
     }
 
-    /// Waits until a socket is ready, somebody has a command, or something is due. Returns the connections that are ready.
+    /// Blocks until a socket is ready, a command arrives, or a timer is due. Returns the connections that are ready.
     fn sleep(&self) -> io::Result<Vec<ConnectionId>> {
         let wanted = self.connections.values().map(|connection| {
             let write = if connection.wants_to_write() { PollFlags::POLLOUT } else { PollFlags::empty() };
@@ -281,8 +284,8 @@ impl<F: FnMut(Report)> Worker<F> {
             .collect();
         for (stream, address) in accepted {
             let peer = address.ip();
-            // The listening socket checks no TTL, as that would concern all peers. And it may have accepted the connection before
-            // there was a password.
+            // Apply the peer's settings now. The listener checks no TTL, because that would affect all peers, and it may have
+            // accepted the connection before the password was set.
             let secured = self.peers.get(&peer).map_or(Ok(()), |config| secure(stream.as_fd(), peer, config));
             if let Err(error) = secured.and_then(|()| stream.set_nonblocking(true)) {
                 debug!("closed a BGP connection from {peer}: {error}");
@@ -305,7 +308,7 @@ impl<F: FnMut(Report)> Worker<F> {
         ConnectionId(self.next_id)
     }
 
-    /// Reads, and sends what waits.
+    /// Handles the connections that are ready: completes pending connects, reads data, and sends queued data.
     fn exchange(&mut self, ready: Vec<ConnectionId>) {
         for id in ready {
             let now = self.now();
@@ -319,7 +322,7 @@ impl<F: FnMut(Report)> Worker<F> {
                             self.connections.remove(&id);
                         }
                     }
-                    // Not yet.
+                    // The TCP handshake is still in progress.
                     Ok(None) => {}
                     Ok(Some(error)) | Err(error) => {
                         self.connections.remove(&id);
@@ -329,7 +332,7 @@ impl<F: FnMut(Report)> Worker<F> {
                 }
                 continue;
             }
-            // Read first: a peer that takes nothing any more may have said why.
+            // Read first, because a peer that has closed the connection may have sent a NOTIFICATION with the reason.
             let (read, sent) = (connection.read(), connection.flush(now));
             let is_closing = connection.is_closing;
             let input = match &read {
@@ -355,7 +358,7 @@ impl<F: FnMut(Report)> Worker<F> {
         self.connections.retain(|_, connection| !connection.is_over(now));
     }
 
-    /// Does what the speaker asks for, until it asks for nothing.
+    /// Executes the speaker's outputs until there are none left.
     fn carry_out(&mut self) {
         let mut routes = Routes::new();
         let mut is_settled = false;
@@ -405,7 +408,7 @@ impl<F: FnMut(Report)> Worker<F> {
     }
 
     fn connect(&mut self, peer: IpAddr, now: Duration) {
-        // An earlier attempt that is still without an answer.
+        // Abandon any earlier attempt to connect to this peer that is still pending.
         self.connections.retain(|_, connection| !connection.is_connecting || connection.peer != peer);
         let Some(config) = self.peers.get(&peer) else { return };
         self.silent.entry(peer).or_insert_with(Drops::read);

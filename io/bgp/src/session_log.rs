@@ -1,4 +1,5 @@
-//! Logs sessions that end and come back. A node that is cut off loses thousands of them: many with one reason are one line.
+//! Logs BGP sessions that go down and come back up. An isolated node loses thousands of sessions, so those with the same reason
+//! share one log line.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -9,33 +10,34 @@ use tartan_bgp::SessionChange;
 use tartan_model::Names;
 use tracing::{debug, info};
 
-/// For how long changes are gathered after some were logged.
+/// How long further changes are collected after a batch was logged.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// Changes that are still to be logged. The first one is logged at once. Times count from the start of the speaker.
+/// Session changes that have not been logged yet. The first one is logged immediately. Times count from the start of the
+/// speaker.
 #[derive(Debug, Default)]
 pub(crate) struct SessionLog {
     /// Peers whose session has ended, and is not established again yet.
     lost: BTreeSet<IpAddr>,
-    /// Why the session with each of these peers has ended; None if it is established again.
+    /// The pending change of each peer: the reason why its session ended, or `None` if it is established again.
     changes: BTreeMap<IpAddr, Option<String>>,
     next: Duration,
 }
 
 impl SessionLog {
-    /// When [`SessionLog::poll`] has something to log.
+    /// Returns the time at which to call [`SessionLog::poll`], or `None` if no change is pending.
     pub(crate) fn deadline(&self) -> Option<Duration> {
         (!self.changes.is_empty()).then_some(self.next)
     }
 
-    /// Logs what is due.
+    /// Logs the pending changes if they are due.
     pub(crate) fn poll(&mut self, now: Duration) {
         if self.deadline().is_some_and(|at| at <= now) {
             self.write(now);
         }
     }
 
-    /// Notes a change. In a large cluster the first session with each peer would be too much.
+    /// Records a session change. A peer's first session is logged only at debug level, because a large cluster has too many.
     pub(crate) fn note(&mut self, SessionChange { peer, end }: SessionChange, now: Duration) {
         let is_first = end.is_none() && !self.lost.remove(&peer);
         if is_first {
@@ -45,14 +47,14 @@ impl SessionLog {
         if end.is_some() {
             self.lost.insert(peer);
         }
-        // What happens to one peer is logged in order, and whole.
+        // Flush first if the peer already has a pending change, so that all its changes are logged in order.
         if self.changes.contains_key(&peer) {
             self.write(now);
         }
         self.changes.insert(peer, end);
     }
 
-    /// Logs everything.
+    /// Logs all pending changes now.
     pub(crate) fn write(&mut self, now: Duration) {
         self.next = now + PAUSE;
         for line in self.take_lines() {
@@ -90,7 +92,7 @@ mod tests {
         let mut log = SessionLog::default();
         let start = Duration::from_secs(1);
         log.note(change(1, None), start);
-        assert_eq!(log.deadline(), None, "the first session");
+        assert_eq!(log.deadline(), None, "a peer's first session is not logged");
         (1..=7).for_each(|last| log.note(change(last, Some("no answer")), start));
         let many = "BGP peers 192.0.2.1, 192.0.2.2, 192.0.2.3, 192.0.2.4, 192.0.2.5 and 2 more: \
                     the session has ended: no answer";

@@ -19,8 +19,9 @@ struct Signature {
     key: [u8; libc::TCP_MD5SIG_MAXKEYLEN],
 }
 
-/// Has a socket sign its packets to a peer, and drop those of the peer that are not signed with the same password
-/// (RFC 2385). On a listening socket this holds for connections from the peer. An empty password ends it.
+/// Enables TCP MD5 signatures (RFC 2385): the socket signs its packets to `peer`, and drops the peer's packets unless they are
+/// signed with the same password. On a listening socket, this applies to connections from the peer. An empty password disables
+/// it.
 pub(crate) fn set_password(socket: BorrowedFd<'_>, peer: IpAddr, password: &[u8]) -> io::Result<()> {
     let mut key = [0; libc::TCP_MD5SIG_MAXKEYLEN];
     key.get_mut(..password.len()).ok_or(ErrorKind::InvalidInput)?.copy_from_slice(password);
@@ -28,7 +29,7 @@ pub(crate) fn set_password(socket: BorrowedFd<'_>, peer: IpAddr, password: &[u8]
         peer: SockAddr::from(SocketAddr::new(peer, 0)).as_storage(),
         flags: 0,
         prefix_length: 0,
-        // At most 80, or there would have been no room.
+        // The cast is safe, because a password longer than 80 bytes was rejected above.
         key_length: password.len() as u16,
         interface: 0,
         key,
@@ -36,7 +37,7 @@ pub(crate) fn set_password(socket: BorrowedFd<'_>, peer: IpAddr, password: &[u8]
     set(socket, libc::IPPROTO_TCP, libc::TCP_MD5SIG, &signature)
 }
 
-/// Has a socket drop packets with a lower TTL or hop limit than this. `family` is an address of the socket's family.
+/// Makes a socket drop packets whose TTL or hop limit is below `ttl`. `family` is any address of the socket's family.
 pub(crate) fn set_min_ttl(socket: BorrowedFd<'_>, family: IpAddr, ttl: u8) -> io::Result<()> {
     let (level, option) = match family {
         IpAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_MINTTL),
@@ -47,7 +48,7 @@ pub(crate) fn set_min_ttl(socket: BorrowedFd<'_>, family: IpAddr, ttl: u8) -> io
 
 fn set<T>(socket: BorrowedFd<'_>, level: i32, option: i32, value: &T) -> io::Result<()> {
     let (value, size) = (ptr::from_ref(value).cast(), size_of::<T>() as libc::socklen_t);
-    // SAFETY: the kernel only reads the value, of which we say the size, and the descriptor is open.
+    // SAFETY: `value` is valid for `size` bytes, the kernel only reads it, and the descriptor is open.
     let set = unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, value, size) };
     if set == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }

@@ -1,4 +1,4 @@
-//! Passing datagrams on for other nodes, and having them pass on our own.
+//! Relays datagrams for other nodes, and finds relays for this node's own datagrams.
 
 use std::net::SocketAddr;
 
@@ -10,20 +10,20 @@ use crate::peer::{Peer, datagram_limit, node_number};
 use crate::way::Way;
 use crate::{DropReason, Moment};
 
-/// How many nodes are asked at once whether they reach a peer.
+/// Maximum number of candidate relays that are probed at once for one peer.
 const MAX_ASKED: usize = 4;
-/// Through how many nodes a handshake goes as long as none is known to reach the peer.
+/// Maximum number of candidate relays that a handshake is sent through while the peer has no relay.
 const MAX_HANDSHAKES: usize = 2;
 /// The number of unanswered rounds of probes in which only the best relays are tried.
 const BEST_ROUNDS: u32 = 4;
 
 impl Engine {
-    /// The way of datagrams to a peer.
+    /// Returns the route to a peer: through its relay if it has one, otherwise direct.
     pub(super) fn way_to(&self, peer: &Peer) -> Way {
         self.detour(peer).unwrap_or_else(|| peer.straight())
     }
 
-    /// The way to a peer through the node that passes datagrams on to it, if one does.
+    /// Returns the route through the peer's current relay, if it has one.
     pub(super) fn detour(&self, peer: &Peer) -> Option<Way> {
         let relay = self.peers.get(self.position(&peer.relay()?)?)?;
         Some(self.through(relay, peer))
@@ -33,7 +33,7 @@ impl Engine {
         Way::through(relay.straight().to, [self.number, node_number(&peer.id)])
     }
 
-    /// Asks other nodes whether they reach a peer.
+    /// Probes the peer at index `at` through several candidate relays.
     pub(super) fn ask_relays(&mut self, at: usize, now: Moment) {
         let Some(peer) = self.peers.get(at) else { return };
         let ask = |relay: &Peer| {
@@ -47,7 +47,7 @@ impl Engine {
         }
     }
 
-    /// Sends a datagram of a handshake. To a peer that does not answer it also goes through other nodes.
+    /// Sends a handshake datagram. If the peer does not answer directly, the datagram is also sent through relays.
     pub fn send_handshake(&mut self, to: SocketAddr, datagram: &[u8]) {
         let peer = self.by_address.find(to).and_then(|at| self.peers.get(at));
         // Any other address is the source of a handshake that arrived directly.
@@ -70,8 +70,8 @@ impl Engine {
         }
     }
 
-    /// Passes a datagram on that came from a peer: straight to its destination if that answers, else through one more node, but
-    /// never back.
+    /// Relays a datagram from the peer at index `from`. It goes directly to its destination if possible, otherwise through one
+    /// more relay, but never back to its sender.
     pub(super) fn pass_on(
         &mut self,
         from: usize,
@@ -91,7 +91,7 @@ impl Engine {
     fn next_hop(&self, from: usize, header: &Header) -> Option<SocketAddr> {
         let at = self.numbered(header.destination)?;
         let peer = self.peers.get(at)?;
-        // If the sender is this node's own relay, the straight path is the only one left, even if it is lossy.
+        // If the sender is this node's own relay, the direct path is the only one left, even if it is lossy.
         let next = match peer.relay().and_then(|relay| self.position(&relay)).filter(|relay| *relay != from) {
             Some(relay) => relay,
             None => Some(at).filter(|_| peer.path.is_alive() != Some(false))?,
@@ -116,7 +116,8 @@ impl Engine {
         relays
     }
 
-    /// The nodes that may reach a peer: first those that have not published otherwise, and of them the nearest.
+    /// Returns the candidate relays for a peer, best first: nodes that have not published a failure to reach the peer, then
+    /// nodes that are not hidden behind NAT, then by round-trip time.
     fn relays(&self, peer: &Peer) -> Vec<&Peer> {
         let is_other = |relay: &&Peer| relay.id != peer.id && Some(relay.id) != peer.relay();
         let mut relays: Vec<&Peer> =
@@ -126,12 +127,12 @@ impl Engine {
         relays
     }
 
-    /// The position of a peer. They are in the order of their ids.
+    /// Returns the index of a peer. The peers are sorted by ID.
     fn position(&self, id: &NodeId) -> Option<usize> {
         self.peers.binary_search_by_key(id, |peer| peer.id).ok()
     }
 
-    /// The position of the peer with this number in frames, which is what its id begins with.
+    /// Returns the index of the peer with this node number. A node number is the first four bytes of the node's ID.
     pub(super) fn numbered(&self, number: u32) -> Option<usize> {
         let at = self.peers.partition_point(|peer| node_number(&peer.id) < number);
         self.peers.get(at).filter(|peer| node_number(&peer.id) == number).map(|_| at)

@@ -1,4 +1,4 @@
-//! Rounds of probes: whether a peer answers straight, and through which other node it does if not.
+//! Probe rounds, which find out whether a peer is reachable directly, and otherwise through which relay.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,22 +11,22 @@ use crate::probe::Probe;
 use crate::way::{Detour, Way};
 use crate::{DropReason, Moment};
 
-/// How often a peer is asked straight at least while other nodes pass datagrams on to it.
+/// Maximum interval between direct probes while the peer is reached through a relay.
 const STRAIGHT_AGAIN: Duration = Duration::from_secs(4);
 
-/// The interval between searches for a relay while the straight path is lossy.
+/// The interval between searches for a relay while the direct path is lossy.
 const RELAY_SEARCH: Duration = Duration::from_secs(1);
-/// The pause in that search after a relay turned out to be no better.
+/// The pause in the search for a relay after one turned out to be no better than the direct path.
 const RELAY_PAUSE: Duration = Duration::from_secs(60);
-/// A relay is kept only if its loss is this many percentage points below that of the straight path.
+/// A relay is kept only if its loss is this many percentage points below that of the direct path.
 const RELAY_GAIN: u8 = 15;
 
-/// A datagram and its address.
+/// A datagram to send, with its destination address.
 type Sent = (SocketAddr, Vec<u8>);
 
 impl Peer {
-    /// Ends and begins the rounds that are due. Returns their probes, and whether other nodes should be asked for help. `through`
-    /// is the way by the node that passes datagrams on.
+    /// Ends and begins the probe rounds that are due. Returns the probes to send, and whether to search for a relay. `through`
+    /// is the route via the current relay.
     pub(crate) fn probes(&mut self, through: Option<Way>, now: Moment) -> (Vec<Sent>, bool) {
         let (mut is_lost, sizes) = tick(&mut self.path, now);
         if is_lost && self.path.is_alive() == Some(false) {
@@ -52,7 +52,8 @@ impl Peer {
         (probes, self.may_be_relayed() && (is_searching || is_lost && self.is_cut_off()))
     }
 
-    /// Asks through other nodes, each with its way and the largest datagram that the link to it takes.
+    /// Returns one probe to the peer through each candidate relay. Each entry of `relays` has the relay's ID, the route, and
+    /// the largest datagram that the link to the relay accepts.
     pub(crate) fn ask_through(&mut self, relays: Vec<(NodeId, Way, u16)>, now: Moment) -> Vec<Sent> {
         self.asked.clear();
         let mut probes = Vec::new();
@@ -64,13 +65,14 @@ impl Peer {
         probes
     }
 
-    /// Answers a question of the peer's queue, by the way that it came.
+    /// Builds the reply to a probe from the peer's queue `queue`. `way` is the route back, through the same relay as the probe,
+    /// if any.
     pub(crate) fn answer(&mut self, probe: Probe, queue: u8, way: &Way) -> Option<Vec<u8>> {
         self.probe(Probe { is_answer: true, ..probe }, Some(queue), way, 0)
     }
 
-    /// Takes an answer. Packets go straight again with the first one that came so; else the first node through which there is one
-    /// passes them on.
+    /// Processes a probe reply. A direct reply ends relaying, unless the direct path is lossy. If a relay is needed, the first
+    /// candidate through which a reply arrives becomes the relay.
     pub(crate) fn on_answer(&mut self, probe: Probe, now: Moment) -> Result<(), DropReason> {
         let through = probe.token ^ self.token;
         if through == 0 {
@@ -96,7 +98,7 @@ impl Peer {
         Ok(())
     }
 
-    /// Returns true if the straight path answered its last round and is not lossy.
+    /// Returns true if the direct path answered its last round and is not lossy.
     pub(super) fn is_straight_good(&self) -> bool {
         self.path.lost() == 0 && self.path.loss().is_none()
     }
@@ -105,7 +107,7 @@ impl Peer {
         self.path.loss().is_some() && self.detour.is_none()
     }
 
-    /// Whether the last round had no answer by any way in use.
+    /// Returns true if the last round got no reply on the direct path, nor on the relayed path if there is one.
     fn is_cut_off(&self) -> bool {
         self.path.lost() > 0 && self.detour.as_ref().is_none_or(|detour| detour.path.lost() > 0)
     }
@@ -117,7 +119,7 @@ impl Peer {
     }
 }
 
-/// Does what is due on a way. Returns whether a round had no answer, and the sizes to probe.
+/// Runs a path's timers. Returns whether a round ended without a reply, and the sizes to probe.
 fn tick(path: &mut Path, now: Moment) -> (bool, Vec<u16>) {
     let before = path.lost();
     let sizes = path.tick(now);

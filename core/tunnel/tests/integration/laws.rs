@@ -1,4 +1,4 @@
-//! What is cut and joined is the same packet.
+//! Tests that segmentation followed by coalescing preserves packets.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tartan_tunnel::DropReason;
 use crate::common::kernel::{Row, datagram, expand, framed, unframed};
 use crate::common::{Datagram, Line, mac, node_id};
 
-/// How often each packet is there.
+/// The number of occurrences of each packet.
 type Count = BTreeMap<Vec<u8>, usize>;
 
 fn rows() -> impl Strategy<Value = Vec<Row>> {
@@ -21,7 +21,7 @@ fn rows() -> impl Strategy<Value = Vec<Row>> {
         |([is_tcp, is_ipv6, is_open], length, segment, flags, ecn, number)| {
             let (from, to) = if is_ipv6 { ("fd01::1", "fd02::2") } else { ("10.1.0.1", "10.2.0.2") };
             let payload: Vec<u8> = (0..length).map(|at| (at * 31 / 7) as u8).collect();
-            // The kernel makes a row of 64 datagrams at most, and none of a single packet.
+            // The kernel puts at most 64 UDP datagrams into a super-packet, and never builds one from a single packet.
             let least = if is_tcp { 100 } else { length / 64 + 1 };
             let segment = segment.map(|size: usize| size.max(least)).filter(|size| *size < length);
             let has_open_checksum = is_open || segment.is_some();
@@ -35,25 +35,25 @@ fn ciphers() -> impl Strategy<Value = Option<Cipher>> {
     prop_oneof![Just(None), Just(Some(Cipher::Aes256Gcm)), Just(Some(Cipher::ChaCha20Poly1305))]
 }
 
-/// A wire on which both ends know how large datagrams may be.
+/// Returns a link on which both nodes have found the path MTU.
 fn line(is_ipv6: bool, mtu: u32, cipher: Option<Cipher>) -> Line {
     let mut line = Line::new(is_ipv6, mtu);
     if let Some(cipher) = cipher {
         line.seal(cipher, 1, None);
     }
     line.settle();
-    // Nothing but what the test sends is on the way then.
+    // Let pending probes arrive, so that only the test's own datagrams are in flight afterward.
     line.run(Duration::from_millis(5));
     line
 }
 
-/// What a frame takes, in bytes of an IP packet.
+/// Returns the size of the largest IP packet that fits into one frame.
 fn room(is_ipv6: bool, mtu: u32, cipher: Option<Cipher>) -> usize {
     let (outer, tag) = (if is_ipv6 { 48 } else { 28 }, if cipher.is_some() { 16 } else { 0 });
     mtu as usize - outer - 22 - tag
 }
 
-/// The packets of a row as they should arrive: TCP is cut to fit, everything else has its own borders.
+/// Returns the packets that should arrive for `row`. TCP is resegmented to fit `room`, and other packets keep their boundaries.
 fn expected(row: &Row, room: usize) -> Vec<Vec<u8>> {
     let head = if row.to.is_ipv4() { 52 } else { 72 };
     let is_too_large = row.segment.unwrap_or(row.payload.len()) + head > room;
@@ -101,7 +101,7 @@ proptest! {
         let received = &line.nodes[1].frames;
         prop_assert!(received.iter().all(|frame| frame[10..16] == mac(1).bytes()));
         let arrived: Vec<_> = received.iter().flat_map(|frame| expand(&unframed(frame))).collect();
-        // Each also takes its Ethernet header along.
+        // Each frame also carries a 14-byte Ethernet header.
         let room = room(false, mtu, cipher) - 14;
         let sent: Vec<_> = rows.iter().flat_map(|row| expected(row, room)).collect();
         prop_assert_eq!(arrived.len(), sent.len());
@@ -119,7 +119,7 @@ proptest! {
         let packets: Vec<_> = rows.iter().map(Row::read).collect();
         line.send(0, &packets);
         let sent: Vec<Datagram> = std::mem::take(&mut line.flying);
-        // Most stay where they are, as on a real wire.
+        // Drop or duplicate some datagrams. Most stay in order, as on a real link.
         let mut wire = sent.clone();
         for (is_lost, place) in fate {
             let at = place.index(wire.len());
@@ -158,7 +158,7 @@ fn a_super_packet_arrives_as_one() {
 #[test]
 fn what_is_no_ip_packet_arrives_whole() {
     let mut line = line(false, 1500, Some(Cipher::Aes256Gcm));
-    // ARP with the bytes behind it that make a frame long enough, and one that is longer than any datagram.
+    // An ARP frame padded to the minimum length, and one that is longer than any datagram.
     for length in [46, 5000] {
         let (sender, payload) = ([2, 0, 0, 0, 0, 9, 0x08, 0x06], vec![7; length]);
         let frame = [&[0; 10][..], &mac(1).bytes(), &sender, &payload].concat();
@@ -195,7 +195,7 @@ fn a_congested_router_is_told_to_those_who_understand() {
         let row = Row { ecn, ..datagram("10.1.0.1", "10.2.0.2", b"x") };
         line.send(0, &[row.read()]);
         let mut datagrams = std::mem::take(&mut line.flying);
-        assert_eq!(datagrams[0].ecn, ecn, "the mark is on the outside");
+        assert_eq!(datagrams[0].ecn, ecn, "the ECN field must be copied to the outer header");
         datagrams[0].ecn = 3;
         line.arrive(datagrams);
         let packets: Vec<_> = line.nodes[1].received.iter().flat_map(|packet| expand(packet)).collect();

@@ -1,4 +1,4 @@
-//! The sleeve between two nodes, over relays, and on lines that lose datagrams.
+//! Tests of the sleeve tunnel between two nodes, through relays, and on lossy links.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -1,4 +1,4 @@
-//! Nodes that do not hear each other, and others that pass their datagrams on.
+//! Tests of relaying between nodes that cannot reach each other directly.
 
 use std::time::Duration;
 
@@ -10,17 +10,17 @@ use crate::common::net::{Net, address};
 use crate::common::{mac, node_id};
 
 const SECOND: Duration = Duration::from_secs(1);
-/// What datagrams begin with that others pass on.
+/// The first byte of a relayed datagram.
 const RELAYED: u8 = 0x95;
 
-/// A numbered packet from one node's pod to another's.
+/// Returns a numbered packet from a pod on node `from` to a pod on node `to`.
 fn packet(from: usize, to: usize, number: u32) -> Vec<u8> {
     let pod = |at: usize| format!("10.{}.0.1", at + 1);
     datagram(&pod(from), &pod(to), &number.to_be_bytes()).read()
 }
 
-/// Sends a packet each way between the first node and the last every millisecond. Returns how many were lost, and the longest time
-/// in which none came, in one direction or the other.
+/// Sends one packet per millisecond in each direction between the first and the last node. Returns the number of lost packets,
+/// and the longest gap between arrivals in either direction.
 fn exchange(net: &mut Net, time: Duration) -> (usize, Duration) {
     let ends = [(0, net.nodes.len() - 1), (net.nodes.len() - 1, 0)];
     ends.iter().for_each(|(_, to)| net.nodes[*to].received.clear());
@@ -49,7 +49,7 @@ fn a_third_node_passes_packets_on_unopened() {
         net.run_until(SECOND / 2, |net| net.relay(0, 2) == Some(1) && net.relay(2, 0) == Some(1));
         assert_eq!(exchange(&mut net, SECOND).0, 0);
         assert!(net.nodes[1].received.is_empty());
-        // A whole stream, in datagrams that fit the link with one more header.
+        // A TCP super-packet arrives intact, in datagrams that fit the link despite the relay header.
         net.run(SECOND);
         net.nodes[2].received.clear();
         let row = Row { is_tcp: true, segment: Some(1300), ..datagram("10.1.0.1", "10.3.0.1", &[7; 50_000]) };
@@ -112,7 +112,7 @@ fn the_nearest_node_passes_packets_on() {
 fn packets_go_straight_again_without_a_loss() {
     let mut net = Net::new(3, &[(0, 2)], true);
     net.run_until(SECOND, |net| net.relay(0, 2).is_some() && net.relay(2, 0).is_some());
-    // Long enough for the way straight to be tried seldom.
+    // Run long enough for probes of the direct path to become infrequent.
     exchange(&mut net, 20 * SECOND);
     net.cut.clear();
     assert_eq!(exchange(&mut net, 5 * SECOND).0, 0);
@@ -135,7 +135,7 @@ fn two_nodes_pass_packets_on_but_not_three() {
 
 #[test]
 fn nodes_that_say_that_they_do_not_reach_a_peer_are_asked_last() {
-    // Only the last but one reaches the last.
+    // Only node 8 can reach node 9.
     let far: Vec<_> = (0..8).map(|at| (at, 9)).collect();
     let mut net = Net::new(10, &far, false);
     net.configure(|_, of, peer| peer.unreachable = Some(if of < 8 { vec![node_id(9)] } else { Vec::new() }));
@@ -174,12 +174,12 @@ fn a_handshake_reaches_a_peer_through_others() {
     net.run(SECOND);
     let hello = [tartan_handshake::FIRST_BYTE, 1, 2, 3];
     net.act(0, |engine, _, _| engine.send_handshake(address(3), &hello));
-    // It comes from where its sender should be, so that the answer finds back.
+    // The event has the original sender's address, not the relay's, so that the reply reaches the sender.
     let event = Event::Handshake(address(0), hello.to_vec());
     net.run_until(SECOND, |net| net.nodes[3].events.contains(&event));
     net.sent.clear();
     net.act(0, |engine, _, _| engine.send_handshake(address(1), &hello));
-    assert_eq!(net.sent.len(), 1, "a peer that answers needs no help");
+    assert_eq!(net.sent.len(), 1, "a reachable peer needs no relay");
 }
 
 #[test]
@@ -195,7 +195,7 @@ fn strangers_have_nothing_passed_on() {
     net.nodes[1].receive(&arrival, &mut bytes, now);
     assert_eq!(net.nodes[1].engine.drops().get(&DropReason::Stranger), Some(&1));
     net.run(Duration::from_millis(5));
-    assert_eq!(net.nodes[2].received.len(), 1, "only what came from the node itself");
+    assert_eq!(net.nodes[2].received.len(), 1, "only the real node's datagram may be relayed");
 }
 
 #[test]
@@ -210,10 +210,10 @@ fn a_frame_for_many_comes_to_each_node_once() {
         net.nodes.iter().map(|node| node.frames.len()).collect::<Vec<_>>()
     };
     assert_eq!(send(&mut net, Mac::from_bytes([0xff; 6])), [0, 1, 1, 1]);
-    assert_eq!(send(&mut net, mac(77)), [0, 1, 1, 1], "nobody is known to have it");
+    assert_eq!(send(&mut net, mac(77)), [0, 1, 1, 1], "an unknown MAC address must be flooded");
     assert_eq!(send(&mut net, mac(2)), [0, 0, 1, 0]);
     assert_eq!(expand(&unframed(&net.nodes[2].frames[0])), expand(&packet));
-    // A node that gets such frames by another path.
+    // Node 1 now gets flooded frames through another transport.
     net.configure(|_, of, peer| peer.gets_floods = of != 1);
     assert_eq!(send(&mut net, Mac::from_bytes([0xff; 6])), [0, 0, 1, 1]);
 }

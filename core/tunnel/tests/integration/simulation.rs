@@ -1,4 +1,4 @@
-//! Two engines on a wire that loses, delays and refuses datagrams.
+//! Tests of two engines on a simulated link that loses, delays and rejects datagrams.
 
 use std::time::Duration;
 
@@ -10,18 +10,19 @@ use crate::common::{Datagram, Line, keys, node_id};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A numbered datagram from one end to the other.
+/// Returns a numbered datagram from the node `end` to the other node.
 fn numbered(end: usize, number: u32) -> Vec<u8> {
     let (from, to) = if end == 0 { ("10.1.0.1", "10.2.0.2") } else { ("10.2.0.2", "10.1.0.1") };
     datagram(from, to, &number.to_be_bytes()).read()
 }
 
-/// A full segment of a TCP stream.
+/// Returns a full-size TCP segment.
 fn segment() -> Vec<u8> {
     Row { is_tcp: true, ..datagram("10.1.0.1", "10.2.0.2", &[7; 1398]) }.read()
 }
 
-/// Sends a datagram in each direction every millisecond while something happens. Returns how many were lost.
+/// Sends one datagram per millisecond in each direction, calling `happens` before each step. Returns the number of lost
+/// datagrams.
 fn lost_while(line: &mut Line, time: Duration, mut happens: impl FnMut(&mut Line, Duration)) -> usize {
     let (start, mut count) = (line.now, 0);
     line.nodes.iter_mut().for_each(|node| node.received.clear());
@@ -82,7 +83,7 @@ fn a_transfer_goes_on_when_the_mtu_shrinks() {
             line.send(0, &[segment()]);
             line.run(Duration::from_millis(10));
         }
-        // The other direction has its own size, and the peer was there all the time.
+        // The MTU of the other direction is unchanged, and the peer is never reported as unreachable.
         line.run(2 * SECOND);
         let mtu = if cipher.is_some() { 1227..=1234 } else { 1242..=1250 };
         let found = |event: &Event| matches!(event, Event::PathMtu(_, found) if mtu.contains(found));
@@ -92,7 +93,7 @@ fn a_transfer_goes_on_when_the_mtu_shrinks() {
     }
 }
 
-/// TCP sends again 3 s after its first loss, and then 6.2 s after it.
+/// The MTU must be known early, because TCP backs off: it retransmits 3 s after its first loss, and next at 6.2 s.
 #[test]
 fn a_path_that_replaces_another_one_knows_its_mtu_before_packets_come() {
     let mut line = Line::new(false, 1500);
@@ -129,7 +130,7 @@ fn nothing_is_lost_when_keys_come_and_go() {
     let mut line = Line::new(false, 1500);
     line.settle();
     let cipher = Cipher::Aes256Gcm;
-    // Each step reaches one end 300 ms before the other.
+    // Each key change is applied to one node 300 ms before the other.
     let change = |number: Option<u32>, old: Option<u32>| {
         move |line: &mut Line, since: Duration| {
             for (end, at) in [(0, 100), (1, 400)] {
@@ -143,7 +144,7 @@ fn nothing_is_lost_when_keys_come_and_go() {
             }
         }
     };
-    // As the handshake arranges it: both accept keys before one of them seals by them.
+    // The same order as in the handshake: both nodes accept new keys before either encrypts with them.
     let steps = [
         (None, Some(1)),
         (Some(1), None),
@@ -154,9 +155,9 @@ fn nothing_is_lost_when_keys_come_and_go() {
         (None, None),
     ];
     for (number, old) in steps {
-        assert_eq!(lost_while(&mut line, SECOND, change(number, old)), 0, "{number:?} beside {old:?}");
+        assert_eq!(lost_while(&mut line, SECOND, change(number, old)), 0, "keys {number:?}, old keys {old:?}");
         let last = line.sent.last().unwrap();
-        assert_eq!(last.bytes[1] & 0x30 != 0, number.is_some(), "sealed in the end");
+        assert_eq!(last.bytes[1] & 0x30 != 0, number.is_some(), "the last frame must be encrypted exactly if there are keys");
     }
     assert!(line.nodes.iter().all(|node| node.engine.drops().is_empty()));
 }
@@ -168,7 +169,7 @@ fn nothing_is_plain_where_sealing_is_required() {
     line.send(0, &[numbered(0, 1)]);
     line.send(1, &[numbered(1, 1)]);
     line.run(SECOND);
-    assert!(line.sent.iter().all(|datagram| datagram.to == 0), "the other end does not require it");
+    assert!(line.sent.iter().all(|datagram| datagram.to == 0), "only the node that does not require encryption may send");
     assert!(line.nodes[0].received.is_empty());
     assert!(drops(&line, 0, DropReason::Unsealed) >= 2, "a packet and a frame");
     line.seal(Cipher::Aes256Gcm, 1, None);
@@ -191,7 +192,7 @@ fn an_address_behind_nat_is_learned_from_sealed_frames_only() {
         }
         line.run(2 * SECOND);
         assert_eq!(has(&line, 0, &Event::Alive(node_id(1))), cipher.is_some());
-        // Somebody else repeats and garbles what was on the wire.
+        // An attacker replays the recorded datagrams from another address, first unchanged and then corrupted.
         let mut recorded: Vec<Datagram> = line.sent.iter().filter(|sent| sent.to == 0).cloned().collect();
         recorded.iter_mut().for_each(|datagram| datagram.from = stranger);
         line.arrive(recorded.clone());
@@ -217,7 +218,7 @@ fn recorded_frames_count_once() {
     line.arrive(mine.clone());
     assert_eq!(line.nodes[1].received.len(), received);
     assert_eq!(drops(&line, 1, DropReason::Replayed), mine.len() as u64);
-    // Nor after new keys came and the old ones went.
+    // Replayed frames are also rejected during and after a key rotation.
     line.seal(Cipher::Aes256Gcm, 2, Some(1));
     line.arrive(mine.clone());
     line.seal(Cipher::Aes256Gcm, 2, None);
@@ -241,7 +242,7 @@ fn strangers_may_only_shake_hands_and_not_too_often() {
     let handshakes = events.iter().filter(|event| **event == Event::Handshake(from, hello.clone())).count();
     assert_eq!(handshakes, 1000);
     assert_eq!(drops(&line, 1, DropReason::HandshakeFlood), 4000);
-    // A frame that would be good from the right address.
+    // A valid frame is rejected if it comes from the wrong address.
     line.send(0, &[numbered(0, 1)]);
     let mut frames = std::mem::take(&mut line.flying);
     frames.iter_mut().for_each(|frame| frame.from = from);
@@ -249,7 +250,7 @@ fn strangers_may_only_shake_hands_and_not_too_often() {
     assert!(line.nodes[1].received.is_empty());
     assert_eq!(drops(&line, 1, DropReason::Stranger), 1);
     line.run(Duration::from_millis(10));
-    assert!(line.sent.iter().all(|sent| sent.to == 1), "nobody is answered");
+    assert!(line.sent.iter().all(|sent| sent.to == 1), "the unknown sender must get no reply");
 }
 
 #[test]
@@ -273,7 +274,7 @@ fn packets_to_several_peers_do_not_tear_each_others_trains() {
         node.peers.insert(tartan_model::NodeId::from_bytes([100 + number; 16]), peer);
     }
     node.engine.set_peers(&node.peers, line.now);
-    // Two peers in turn get a train each; a batch for more than there are trains still arrives whole.
+    // Interleaved packets for two peers need only one batch per peer. With more peers than batches, all packets are still sent.
     for (peers, most) in [(2, 2), (20, 200)] {
         let packets: Vec<_> = (0..200_u32)
             .map(|at| datagram("10.1.0.1", &format!("10.{}.0.1", 100 + at % peers), &[0; 100]).read())

@@ -1,4 +1,5 @@
-//! Both sides connect at one moment (RFC 4271, section 6.8): BIRD, FRR and the speaker keep the same connection.
+//! Tests connection collisions (RFC 4271, section 6.8): when both sides connect simultaneously, the speaker keeps the same
+//! connection as BIRD and FRR.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,8 +19,8 @@ fn one_of_two_connections_stays() {
     with_both_kinds(connect_at_one_moment);
 }
 
-/// The one stays that the side with the higher identifier has made: that of the routers with the speaker in the first
-/// namespace, and the speaker's own in the fourth.
+/// Checks that the connection opened by the side with the higher BGP identifier survives. That is the router's connection for
+/// the speaker in namespace 1, and the speaker's own in namespace 4.
 fn connect_at_one_moment(kind: Kind) {
     let (lan, folders) = (Lan::new(&format!("co-{kind}"), 4), [(); 2].map(|()| tempdir().unwrap()));
     let peer = PeerConfig { is_passive: true, ..PeerConfig::new(kind.router_as, 100) };
@@ -38,15 +39,15 @@ fn connect_at_one_moment(kind: Kind) {
     });
 }
 
-/// Connects to each router as soon as it has connected, and waits until one connection with each is left: `true` stands for
-/// one that the speaker has made.
+/// Connects back to each router as soon as it connects, and waits until one connection per router is left. In `expected`,
+/// `true` means that the speaker opened the surviving connection.
 fn collide(mut driver: Driver, expected: Vec<(IpAddr, bool)>) {
     let mut called = BTreeSet::new();
-    wait_until("one connection with each is left, and the session is up", PATIENCE, || {
+    wait_until("each router has one connection left, and its session is up", PATIENCE, || {
         for (peer, theirs) in driver.accept() {
             let is_first = called.insert(peer);
             let ours = is_first.then(|| driver.connect(peer));
-            // Once a router has begun on both, neither connection is ahead.
+            // Wait until the router has sent its OPEN on both connections, so that neither has a head start.
             for stream in [&theirs].into_iter().chain(&ours) {
                 stream.set_read_timeout(Some(PATIENCE)).unwrap();
                 assert!(stream.peek(&mut [0]).unwrap() > 0, "{peer} has closed a connection");

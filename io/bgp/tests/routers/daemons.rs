@@ -1,4 +1,4 @@
-//! BIRD and FRR in a namespace.
+//! Helpers that run BIRD and FRR in a network namespace.
 
 use std::fs;
 use std::path::Path;
@@ -14,7 +14,7 @@ use tartan_testkit::wait_until;
 use crate::kind::Kind;
 use crate::lan::{Lan, addresses, prefixes};
 
-/// How long a test waits for something that usually takes seconds, while others load the machine.
+/// The timeout for events that usually take seconds. It is generous because other tests may load the machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The communities of the routers' own prefixes.
@@ -23,7 +23,7 @@ pub(crate) const ROUTER_TAGS: [AnyCommunity; 2] = [
     AnyCommunity::Large(LargeCommunity([4_200_000_000, 1, 2])),
 ];
 
-/// A daemon that ends with this.
+/// A daemon process that is killed on drop.
 pub(crate) struct Daemon(Child);
 
 impl Daemon {
@@ -50,12 +50,12 @@ pub(crate) struct Bird {
 }
 
 impl Bird {
-    /// Starts it in the second namespace.
+    /// Starts BIRD in namespace 2.
     pub(crate) fn start(lan: &Lan, folder: &Path, config: &str) -> Bird {
         Bird::start_with(lan, folder, config, &[])
     }
 
-    /// Starts it with more options.
+    /// Starts BIRD in namespace 2 with additional command-line options.
     pub(crate) fn start_with(lan: &Lan, folder: &Path, config: &str, options: &[&str]) -> Bird {
         let path = |name: &str| folder.join(name).display().to_string();
         fs::write(path("bird.conf"), config).unwrap();
@@ -64,19 +64,20 @@ impl Bird {
         Bird { daemon: Daemon::start(bird.args(options)), control }
     }
 
-    /// Its routes with their attributes.
+    /// Returns BIRD's routes with their attributes.
     pub(crate) fn routes(&self) -> String {
         self.ask(&["show", "route", "all"])
     }
 
-    /// What it answers to a command.
+    /// Runs a `birdc` command and returns its output.
     pub(crate) fn ask(&self, words: &[&str]) -> String {
         ask(&[&["birdc", "-s", &self.control][..], words].concat())
     }
 }
 
-/// Configures BIRD in the second namespace: a session of each family with each peer. `options` are for the sessions, and
-/// `channel` is for what they exchange. Without the short waits it would refuse a speaker for a minute after each failure.
+/// Returns a configuration for BIRD in namespace 2, with one session per address family and peer. `options` is added to each
+/// session, and `channel` to each channel. The error wait time is short, because BIRD would otherwise refuse a speaker for a
+/// minute after each failure.
 pub(crate) fn bird_config(kind: Kind, peers: &[u8], options: &str, channel: &str) -> String {
     let Kind { own_as, router_as } = kind;
     let [ipv4, ipv6] = prefixes(2);
@@ -99,7 +100,7 @@ pub(crate) fn bird_config(kind: Kind, peers: &[u8], options: &str, channel: &str
     config
 }
 
-/// Starts a daemon of FRR in a namespace, and waits until it is ready.
+/// Starts an FRR daemon in a namespace, and waits until it is ready.
 pub(crate) fn start_frr(
     lan: &Lan,
     number: u8,
@@ -113,20 +114,20 @@ pub(crate) fn start_frr(
     let (program, zebra) = (format!("/usr/lib/frr/{name}"), path("zserv.api"));
     let place = folder.display().to_string();
     fs::write(&conf, config).unwrap();
-    // It gives root up before it opens its files.
+    // FRR drops root privileges before it opens its files.
     assert!(Command::new("chown").args(["-R", "frr:frr", &place]).status().unwrap().success());
     let words = [program.as_str(), "-f", &conf, "-i", &pid, "-z", &zebra, "--vty_socket", &place];
     let mut command = lan.command(number, &words);
     command.args(["-A", "127.0.0.1"]).args(options).stderr(Stdio::null());
-    // Left by one that was killed.
+    // Remove a stale socket from a daemon that was killed.
     let _ = fs::remove_file(&socket);
     let daemon = Daemon::start(&mut command);
     wait_until(&format!("{name} is ready"), PATIENCE, || Path::new(&socket).exists());
     daemon
 }
 
-/// Configures FRR's bgpd in a namespace: a session of each family with each peer. `settings` are for all of them. By
-/// itself FRR gathers changes for a second before it announces them.
+/// Returns a configuration for FRR's bgpd in a namespace, with one session per address family and peer. `settings` apply to
+/// every neighbor. `coalesce-time` is short, because by default FRR collects changes for a second before it announces them.
 pub(crate) fn frr_config(
     number: u8,
     kind: Kind,
@@ -137,7 +138,8 @@ pub(crate) fn frr_config(
     let Kind { own_as, router_as } = kind;
     let [router_id, _] = addresses(number);
     let neighbors = || peers.iter().flat_map(|peer| addresses(*peer));
-    // It has to come first. Else FRR ends its first announcement without the prefixes, and adds them 5 s later.
+    // The route map must come first. Otherwise FRR finishes its initial announcement without the prefixes, and adds them 5 s
+    // later.
     let tags = "route-map TAGS permit 10\n set community 65000:7\n set large-community 4200000000:1:2\n";
     let mut config = format!(
         "{tags}router bgp {router_as}\n bgp router-id {router_id}\n coalesce-time 10\n \
@@ -163,19 +165,19 @@ pub(crate) fn frr_config(
     config
 }
 
-/// The routes of the bgpd with this folder.
+/// Returns the routes of the bgpd that runs in `folder`.
 pub(crate) fn frr_routes(folder: &Path) -> String {
     Family::ALL.map(|family| ask_frr(folder, &[&format!("show bgp {family} unicast")])).concat()
 }
 
-/// What the bgpd with this folder answers to commands that follow each other.
+/// Runs `vtysh` commands in order against the bgpd that runs in `folder`, and returns their output.
 pub(crate) fn ask_frr(folder: &Path, commands: &[&str]) -> String {
     let place = folder.display().to_string();
     let commands = commands.iter().flat_map(|command| ["-c", *command]);
     ask(&["vtysh", "--vty_socket", &place].into_iter().chain(commands).collect::<Vec<_>>())
 }
 
-/// What a program writes.
+/// Runs a command and returns its standard output.
 pub(crate) fn ask(words: &[&str]) -> String {
     let output = Command::new(words[0]).args(&words[1..]).output().unwrap();
     String::from_utf8_lossy(&output.stdout).into_owned()

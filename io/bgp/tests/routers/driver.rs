@@ -1,4 +1,4 @@
-//! A speaker without a server: the test has its sockets, sees each step, and decides about some.
+//! Runs a speaker without a server. The test owns the sockets, so it can observe each step and control the order of events.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -21,7 +21,7 @@ pub(crate) struct Driver {
     listeners: [TcpListener; 2],
     connections: BTreeMap<ConnectionId, Connection>,
     last_id: u64,
-    /// What the routers did, as `core/bgp/tests/integration/recorded.rs` reads it.
+    /// A log of the routers' connections and messages, in the format that `core/bgp/tests/integration/recorded.rs` reads.
     pub(crate) recording: String,
 }
 
@@ -29,12 +29,13 @@ struct Connection {
     peer: IpAddr,
     stream: TcpStream,
     is_ours: bool,
-    /// The beginning of a message that has not come as a whole.
+    /// The bytes of a message that has not arrived completely.
     received: Vec<u8>,
 }
 
 impl Driver {
-    /// Listens in a namespace, and announces its prefixes. The peers have to be passive.
+    /// Creates a speaker that listens in a namespace and announces that namespace's prefixes. The peers must be configured as
+    /// passive.
     pub(crate) fn new(
         lan: &Lan,
         number: u8,
@@ -62,30 +63,30 @@ impl Driver {
         }
     }
 
-    /// The peers as they are now.
+    /// Returns the current state of each peer.
     pub(crate) fn peers(&self) -> Vec<PeerReport> {
         self.speaker.peers().collect()
     }
 
-    /// Whether each open connection is one that this side has made, by peer.
+    /// Returns the peer of each open connection, and whether this side opened it.
     pub(crate) fn connections(&self) -> Vec<(IpAddr, bool)> {
         self.connections.values().map(|connection| (connection.peer, connection.is_ours)).collect()
     }
 
-    /// Takes the connections that routers have made, without a word to the speaker.
+    /// Accepts the routers' pending connections, without notifying the speaker.
     pub(crate) fn accept(&self) -> Vec<(IpAddr, TcpStream)> {
         let of = |listener| std::iter::from_fn(move || TcpListener::accept(listener).ok());
         let accepted = self.listeners.iter().flat_map(of);
         accepted.map(|(stream, address)| (address.ip(), stream)).collect()
     }
 
-    /// Connects to a router, without a word to the speaker.
+    /// Connects to a router, without notifying the speaker.
     pub(crate) fn connect(&self, peer: IpAddr) -> TcpStream {
         let connect = || TcpStream::connect(SocketAddr::new(peer, PORT)).unwrap();
         netns::run_in(self.namespace.as_fd(), connect).unwrap()
     }
 
-    /// Gives the speaker a connection.
+    /// Hands a connection to the speaker.
     pub(crate) fn begin(&mut self, peer: IpAddr, stream: TcpStream, is_ours: bool) {
         stream.set_nonblocking(true).unwrap();
         self.last_id += 1;
@@ -96,7 +97,7 @@ impl Driver {
         self.speaker.handle(peer, input, self.begin.elapsed());
     }
 
-    /// Takes in what has happened, and does what the speaker asks for.
+    /// Accepts new connections, and then calls `exchange`.
     pub(crate) fn step(&mut self) {
         for (peer, stream) in self.accept() {
             self.begin(peer, stream, false);
@@ -104,7 +105,7 @@ impl Driver {
         self.exchange();
     }
 
-    /// Does the same for the connections that the speaker has.
+    /// Passes received data to the speaker and executes its outputs, without accepting new connections.
     pub(crate) fn exchange(&mut self) {
         for id in self.connections.keys().copied().collect::<Vec<_>>() {
             self.read(id);

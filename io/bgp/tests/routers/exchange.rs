@@ -1,4 +1,4 @@
-//! The speaker with BIRD, FRR, GoBGP and ExaBGP at once, each with a session of each family.
+//! Tests the speaker against BIRD, FRR, GoBGP and ExaBGP at once, each with one session per address family.
 
 use crate::daemons::PATIENCE;
 use tartan_bgp::{PeerConfig, SpeakerConfig};
@@ -25,7 +25,8 @@ fn routers_of_other_ases() {
     assert_all_exchange("re", OWN_AS, [4_200_000_002, 4_200_000_003, 4_200_000_004, 4_200_000_005]);
 }
 
-/// Routes pass both ways with their communities, pass again when one side asks for them, and go when the speaker leaves.
+/// Checks that routes and their communities are exchanged in both directions, are sent again on a route refresh, and are
+/// withdrawn when the speaker leaves.
 fn assert_all_exchange(name: &str, own_as: u32, router_ases: [u32; 4]) {
     let (lan, folders) = (Lan::new(name, 5), [(); 4].map(|()| tempdir().unwrap()));
     let [bird, frr, gobgp, exabgp] = folders.each_ref().map(|folder| folder.path());
@@ -37,7 +38,8 @@ fn assert_all_exchange(name: &str, own_as: u32, router_ases: [u32; 4]) {
     let _exabgp = start_exabgp(&lan, 5, exabgp, kinds[3]);
     let bird = Bird::start(&lan, bird, &bird_config(kinds[0], &[1], "", CHANNEL));
     let _bgpd = start_frr(&lan, 3, frr, "bgpd", &frr_config(3, kinds[1], &[1], &[], false), &["-Z"]);
-    // It closes the connection that the speaker keeps if both call at one moment (RFC 4271, section 6.8).
+    // GoBGP is passive, because in a connection collision it closes the connection that the speaker keeps (RFC 4271, section
+    // 6.8).
     let _gobgp = start_gobgp(&lan, 4, gobgp, kinds[2], true);
 
     for (number, router) in (2..).zip(ROUTERS) {
@@ -52,9 +54,9 @@ fn assert_all_exchange(name: &str, own_as: u32, router_ases: [u32; 4]) {
     }
     let details = |prefix: Cidr| ask_frr(frr, &[&format!("show bgp {} unicast {prefix}", prefix.family())]);
     wait_until("BIRD knows the speaker's routes", PATIENCE, || has_own(&bird.routes()));
-    wait_until("FRR knows them", PATIENCE, || has_own(&prefixes(1).map(details).concat()));
-    wait_until("GoBGP knows them", PATIENCE, || has_own(&gobgp_routes(&lan, 4)));
-    wait_until("ExaBGP knows them", PATIENCE, || has_own(&exabgp_updates(exabgp)));
+    wait_until("FRR knows the speaker's routes", PATIENCE, || has_own(&prefixes(1).map(details).concat()));
+    wait_until("GoBGP knows the speaker's routes", PATIENCE, || has_own(&gobgp_routes(&lan, 4)));
+    wait_until("ExaBGP knows the speaker's routes", PATIENCE, || has_own(&exabgp_updates(exabgp)));
 
     let in_bird = || sum_behind(&bird.ask(&["show", "protocols", "all"]), "Import updates:");
     let in_frr = || sum_behind(&ask_frr(frr, &["show bgp neighbors json"]), "\"updatesRecv\":");
@@ -63,7 +65,7 @@ fn assert_all_exchange(name: &str, own_as: u32, router_ases: [u32; 4]) {
     bird.ask(&["reload", "in", "all"]);
     ask_frr(frr, &["clear bgp * soft in"]);
     wait_until("BIRD gets all routes again", PATIENCE, || in_bird() > by_bird);
-    wait_until("FRR does", PATIENCE, || in_frr() > by_frr);
+    wait_until("FRR gets all routes again", PATIENCE, || in_frr() > by_frr);
     bird.ask(&["reload", "out", "all"]);
     wait_until("BIRD announces its routes again", PATIENCE, || {
         speaker.reported(2).into_iter().zip(reported).all(|(now, before)| now > before)
@@ -78,14 +80,15 @@ fn assert_all_exchange(name: &str, own_as: u32, router_ases: [u32; 4]) {
     });
 }
 
-/// Whether a router shows the speaker's prefixes and their communities. Each has other brackets for those.
+/// Returns true if a router's output has the speaker's prefixes and communities. Brackets are ignored, because each router
+/// formats communities differently.
 fn has_own(shown: &str) -> bool {
     let shown = shown.replace(['(', ')', '[', ']', ' '], "").replace(',', ":");
     let prefixes = prefixes(1).map(|prefix| prefix.to_string());
     prefixes.iter().map(String::as_str).chain(["65001:7", "4200000001:1:2"]).all(|part| shown.contains(part))
 }
 
-/// The sum of the numbers that stand behind these words.
+/// Returns the sum of the numbers that follow each occurrence of `words`.
 fn sum_behind(text: &str, words: &str) -> u32 {
     let number = |rest: &str| rest.split_whitespace().next()?.trim_matches(',').parse::<u32>().ok();
     text.split(words).skip(1).filter_map(number).sum()

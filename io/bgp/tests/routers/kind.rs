@@ -1,16 +1,16 @@
-//! iBGP and eBGP. A capability that exists in both is tested with both.
+//! Helpers that run a test with both iBGP and eBGP, for features that exist in both.
 
 use std::fmt;
 use std::thread;
 
 use crate::lan::OWN_AS;
 
-/// A kind of session, by the ASes of its ends.
+/// The kind of a session (iBGP or eBGP), given by the AS numbers of its two ends.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Kind {
-    /// That of the speaker.
+    /// The speaker's AS number.
     pub(crate) own_as: u32,
-    /// That of the router.
+    /// The router's AS number.
     pub(crate) router_as: u32,
 }
 
@@ -23,14 +23,15 @@ impl Kind {
     }
 }
 
-/// As part of the names of namespaces and threads.
+/// Formats the kind for use in the names of namespaces and threads.
 impl fmt::Display for Kind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.is_internal() { "ibgp" } else { "ebgp" })
     }
 }
 
-/// Runs a test with both kinds side by side, as it mostly waits. The thread that panics has the name of its kind.
+/// Runs a test with iBGP and eBGP in parallel, because it mostly waits. Each thread is named after its kind, so a panic shows
+/// which one failed.
 pub(crate) fn with_both_kinds(test: fn(Kind)) {
     thread::scope(|scope| {
         for kind in [Kind::INTERNAL, Kind::EXTERNAL] {

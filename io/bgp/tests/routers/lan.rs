@@ -1,4 +1,4 @@
-//! Network namespaces on one link, and speakers in them.
+//! A test LAN of network namespaces on one link, and helpers that run speakers in them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -12,7 +12,7 @@ use tartan_io_bgp::{Desired, PORT, Report, Routes, Server};
 use tartan_kernel::netns;
 use tartan_model::{Cidr, Family};
 
-/// The AS of the speakers, unless a test says otherwise.
+/// The default AS number of the speakers.
 pub(crate) const OWN_AS: u32 = 65001;
 /// The communities of the speakers' own prefixes.
 pub(crate) const OWN_TAGS: [AnyCommunity; 2] = [
@@ -20,32 +20,32 @@ pub(crate) const OWN_TAGS: [AnyCommunity; 2] = [
     AnyCommunity::Large(LargeCommunity([4_200_000_001, 1, 2])),
 ];
 
-/// Namespaces, numbered from 1. They go with this.
+/// Network namespaces, numbered from 1. They are deleted on drop.
 pub(crate) struct Lan(Vec<String>);
 
 /// A running speaker.
 pub(crate) struct Speaker {
     pub(crate) server: Server,
     routes: Receiver<Routes>,
-    /// The next hops of each prefix that it has learned.
+    /// The next hops of each prefix that the speaker has learned.
     known: BTreeMap<Cidr, BTreeSet<IpAddr>>,
-    /// How often each was reported.
+    /// The number of times that each prefix was reported.
     reported: BTreeMap<Cidr, usize>,
-    /// Those that had no next hop for a moment.
+    /// The prefixes that were reported without a next hop at some point.
     lost: BTreeSet<Cidr>,
 }
 
-/// The addresses of a namespace, one of each family.
+/// Returns the IPv4 and the IPv6 address of a namespace.
 pub(crate) fn addresses(number: u8) -> [IpAddr; 2] {
     [format!("10.9.0.{number}"), format!("fd09::{number}")].map(|address| address.parse().unwrap())
 }
 
-/// The prefixes that are announced from a namespace: 10.2.0.0/24 and fd02::/64 from the second.
+/// Returns the prefixes that a namespace announces, such as 10.2.0.0/24 and fd02::/64 for namespace 2.
 pub(crate) fn prefixes(number: u8) -> [Cidr; 2] {
     [format!("10.{number}.0.0/24"), format!("fd{number:02}::/64")].map(|prefix| prefix.parse().unwrap())
 }
 
-/// How the speaker in a namespace is configured, unless a test says otherwise.
+/// Returns the default configuration of the speaker in a namespace.
 pub(crate) fn config(number: u8) -> SpeakerConfig {
     let router_id = Ipv4Addr::new(10, 9, 0, number);
     SpeakerConfig {
@@ -58,7 +58,7 @@ pub(crate) fn config(number: u8) -> SpeakerConfig {
     }
 }
 
-/// A session of each family with a peer in a namespace.
+/// Returns the configuration of one session per address family with the peer in namespace `number`.
 pub(crate) fn sessions(number: u8, peer: &PeerConfig) -> BTreeMap<IpAddr, PeerConfig> {
     let session = |(address, family): (IpAddr, Family)| {
         (address, PeerConfig { families: BTreeSet::from([family]), ..peer.clone() })
@@ -88,8 +88,8 @@ impl Lan {
         lan
     }
 
-    /// All numbers stand for one namespace, which has all addresses. Many nodes need neighbor entries otherwise, of which the
-    /// kernel has only room for a thousand.
+    /// Creates a single namespace that has the addresses of all `size` nodes. Separate namespaces would need too many neighbor
+    /// entries, which the kernel limits to about a thousand.
     pub(crate) fn in_one(name: &str, size: u8) -> Lan {
         let name = namespace_name(name, 1);
         drop(netns::create(&name).unwrap());
@@ -120,7 +120,8 @@ impl Lan {
         self.start(number, config(number), false, desired)
     }
 
-    /// Starts a speaker with another configuration, or one whose routes stayed in the kernel since the last one ran.
+    /// Starts a speaker with a custom configuration. `is_restarted` is true if the routes of a previous speaker are still in
+    /// the kernel.
     pub(crate) fn start(
         &self,
         number: u8,
@@ -149,25 +150,25 @@ impl Drop for Lan {
 }
 
 impl Speaker {
-    /// Counts the prefixes of a namespace that are known by now, with the namespace as their next hop.
+    /// Returns how many of a namespace's prefixes the speaker has learned with that namespace as a next hop.
     pub(crate) fn count_known(&mut self, number: u8) -> usize {
         let routes = prefixes(number).into_iter().zip(addresses(number));
         routes.filter(|(prefix, next_hop)| self.next_hops(prefix).contains(next_hop)).count()
     }
 
-    /// The next hops of a prefix by now.
+    /// Returns the current next hops of a prefix.
     pub(crate) fn next_hops(&mut self, prefix: &Cidr) -> BTreeSet<IpAddr> {
         self.hear();
         self.known.get(prefix).cloned().unwrap_or_default()
     }
 
-    /// How often each prefix of a namespace was reported by now.
+    /// Returns how many times each prefix of a namespace has been reported so far.
     pub(crate) fn reported(&mut self, number: u8) -> [usize; 2] {
         self.hear();
         prefixes(number).map(|prefix| self.reported.get(&prefix).copied().unwrap_or(0))
     }
 
-    /// The prefixes that had no next hop for a moment since this was last asked.
+    /// Returns the prefixes that were reported without a next hop since the last call.
     pub(crate) fn take_lost(&mut self) -> BTreeSet<Cidr> {
         self.hear();
         std::mem::take(&mut self.lost)
@@ -184,7 +185,7 @@ impl Speaker {
     }
 }
 
-/// A name by which `cargo xtask test` finds the namespace if the test is killed.
+/// Returns a name by which `cargo xtask test` can find the namespace if the test is killed.
 fn namespace_name(name: &str, number: u8) -> String {
     format!("tartan-test-bgp-{name}-{}-{number}", std::process::id())
 }

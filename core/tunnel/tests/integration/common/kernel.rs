@@ -1,35 +1,36 @@
-//! The kernel's side of TUN and TAP devices: packets as it hands them over, and what it makes of those that it gets.
+//! Simulates the kernel's side of TUN and TAP devices: builds packets as the kernel delivers them, and validates and segments
+//! written packets.
 
 use std::net::IpAddr;
 
 use tartan_model::Mac;
 
-/// Bytes of an Ethernet header.
+/// Length of an Ethernet header.
 const ETHERNET: usize = 14;
 
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 
-/// A row of packets of one flow, which the kernel hands over as one.
+/// A single packet, or a GSO super-packet that combines several packets of one flow.
 #[derive(Debug, Clone)]
 pub(crate) struct Row {
     pub(crate) from: IpAddr,
     pub(crate) to: IpAddr,
     pub(crate) is_tcp: bool,
-    /// The bytes of all.
+    /// The payload of all segments together.
     pub(crate) payload: Vec<u8>,
-    /// The bytes of each but the last; None for a single packet.
+    /// Payload bytes in each segment except the last, or `None` for a single packet.
     pub(crate) segment: Option<usize>,
-    /// The checksum is not computed. Always so if there are segments.
+    /// True if the checksum is not computed yet. Always true if there are segments.
     pub(crate) has_open_checksum: bool,
-    /// Of TCP.
+    /// The TCP flags.
     pub(crate) flags: u8,
     pub(crate) ecn: u8,
-    /// IPv4's identification, and the sequence number of TCP.
+    /// The IPv4 identification and the TCP sequence number.
     pub(crate) number: u32,
 }
 
-/// A datagram of UDP with this payload, and an open checksum.
+/// Returns a UDP datagram with this payload, whose checksum is not computed yet.
 pub(crate) fn datagram(from: &str, to: &str, payload: &[u8]) -> Row {
     Row {
         from: from.parse().unwrap(),
@@ -45,7 +46,7 @@ pub(crate) fn datagram(from: &str, to: &str, payload: &[u8]) -> Row {
 }
 
 impl Row {
-    /// The packet as it is read from the device.
+    /// Returns the bytes that a read from the TUN device would return for this packet.
     pub(crate) fn read(&self) -> Vec<u8> {
         let transport = if self.is_tcp { self.tcp() } else { self.udp() };
         let length = transport.len() + self.payload.len();
@@ -68,7 +69,7 @@ impl Row {
                 header.extend(to.octets());
                 header
             }
-            _ => panic!("one family"),
+            _ => panic!("both addresses must be of the same family"),
         };
         let start = packet.len();
         packet.extend(&transport);
@@ -101,7 +102,7 @@ impl Row {
         let mut header = vec![0x1f, 0x90, 0xc0, 0x01];
         header.extend(self.number.to_be_bytes());
         header.extend([0, 0, 0, 9, 0x80, self.flags, 1, 0, 0, 0, 0, 0]);
-        // An option, as most segments have.
+        // A timestamp option, which most real segments have.
         header.extend([1, 1, 8, 10, 0, 0, 0, 1, 0, 0, 0, 2]);
         header
     }
@@ -113,21 +114,21 @@ impl Row {
     }
 }
 
-/// A packet as it is read from a TAP device that sends it to a MAC address.
+/// Converts a packet from a TUN device into a frame from a TAP device, with the destination MAC address `to`.
 pub(crate) fn framed(packet: &[u8], to: Mac) -> Vec<u8> {
     let (head, packet) = packet.split_at(10);
     let kind = if packet[0] >> 4 == 4 { [0x08, 0x00] } else { [0x86, 0xdd] };
     [&shifted(head, ETHERNET as u16)[..], &to.bytes(), &[2, 0, 0, 0, 0, 9], &kind, packet].concat()
 }
 
-/// A frame that was written to a TAP device, as its packet would be written to a TUN device.
+/// Converts a frame that was written to a TAP device into the equivalent packet for a TUN device.
 pub(crate) fn unframed(frame: &[u8]) -> Vec<u8> {
     let (head, frame) = frame.split_at(10);
     let by = if head[0] == 0 { 0 } else { (ETHERNET as u16).wrapping_neg() };
     [&shifted(head, by)[..], &frame[ETHERNET..]].concat()
 }
 
-/// The kernel's header with its places moved: the length of the headers, and where the transport begins.
+/// Returns a `virtio_net_hdr` with `by` added to its header length and its checksum start.
 fn shifted(head: &[u8], by: u16) -> Vec<u8> {
     let mut head = head.to_vec();
     for at in [2, 6] {
@@ -137,14 +138,14 @@ fn shifted(head: &[u8], by: u16) -> Vec<u8> {
     head
 }
 
-/// The packets that something written to the device stands for, as they leave the machine. Panics if the kernel would refuse
+/// Segments data that was written to the device into the packets that the kernel would send. Panics if the kernel would reject
 /// it.
 pub(crate) fn expand(written: &[u8]) -> Vec<Vec<u8>> {
     let (head, packet) = written.split_at(10);
     let number = |at: usize| usize::from(u16::from_ne_bytes([head[at], head[at + 1]]));
     let [headers, size, start, offset] = [2, 4, 6, 8].map(number);
     if head[0] == 0 {
-        assert_eq!(head[1], 0, "segments with closed checksums");
+        assert_eq!(head[1], 0, "a GSO packet must have a partial checksum");
         check_lengths(packet);
         return vec![packet.to_vec()];
     }
@@ -162,7 +163,7 @@ pub(crate) fn expand(written: &[u8]) -> Vec<Vec<u8>> {
             let sequence = u32::from_be_bytes(segment[start + 4..][..4].try_into().unwrap());
             let sequence = sequence.wrapping_add((number * size) as u32);
             segment[start + 4..][..4].copy_from_slice(&sequence.to_be_bytes());
-            // CWR, then PSH and FIN.
+            // Only the first segment keeps CWR, and only the last keeps PSH and FIN.
             segment[start + 13] &= if number > 0 { 0x7f } else { 0xff };
             segment[start + 13] &= if number < last { 0xf6 } else { 0xff };
         }
@@ -172,7 +173,7 @@ pub(crate) fn expand(written: &[u8]) -> Vec<Vec<u8>> {
     parts.iter().enumerate().map(segment).collect()
 }
 
-/// Sets lengths, IPv4's identification and all checksums.
+/// Sets the length fields, the IPv4 identification and all checksums.
 fn close(packet: &mut [u8], start: usize, offset: usize, number: usize) {
     let length = packet.len();
     if offset == 6 {
@@ -196,7 +197,7 @@ fn close(packet: &mut [u8], start: usize, offset: usize, number: usize) {
     packet[start + offset..][..2].copy_from_slice(&sum.to_be_bytes());
 }
 
-/// The kernel drops a packet that is shorter or longer than it says, or whose header's checksum is wrong.
+/// Panics if the IP length field or the IPv4 header checksum is wrong. The kernel would drop such a packet.
 fn check_lengths(packet: &[u8]) {
     let word = |at: usize| usize::from(u16::from_be_bytes([packet[at], packet[at + 1]]));
     if packet[0] >> 4 == 4 {
@@ -207,14 +208,14 @@ fn check_lengths(packet: &[u8]) {
     }
 }
 
-/// What the transport's checksum is also about (RFC 9293, section 3.1; RFC 8200, section 8.1).
+/// Returns the pseudo-header that the transport checksum covers (RFC 9293, section 3.1; RFC 8200, section 8.1).
 fn pseudo_header(packet: &[u8], start: usize) -> Vec<u8> {
     let (addresses, protocol) = if packet[0] >> 4 == 4 { (12..20, packet[9]) } else { (8..40, packet[6]) };
     let length = (packet.len() - start) as u32;
     [&packet[addresses], &length.to_be_bytes(), &[0, 0, 0, protocol]].concat()
 }
 
-/// The sum of 16-bit words (RFC 1071). All parts but the last have an even length.
+/// Returns the ones' complement sum of 16-bit words (RFC 1071). All parts except the last must have an even length.
 fn sum(parts: &[&[u8]]) -> u16 {
     let words = parts.iter().flat_map(|part| part.chunks(2));
     let sum = words.map(|word| u64::from(word[0]) << 8 | u64::from(*word.get(1).unwrap_or(&0))).sum::<u64>();

@@ -1,4 +1,4 @@
-//! Two nodes on a wire made of data, and what the kernels on both sides do.
+//! A simulated link between two nodes, including the behavior of their kernels.
 
 pub(crate) mod kernel;
 pub(crate) mod net;
@@ -11,35 +11,35 @@ use tartan_handshake::{DirectionKeys, PeerKeys};
 use tartan_model::{Cidr, Cipher, Mac, NodeId};
 use tartan_tunnel::{Arrival, Datagrams, Engine, Event, Moment, Settings, TunnelPeer};
 
-/// How exact the time on the wire is.
+/// The resolution of simulated time.
 const STEP: Duration = Duration::from_millis(1);
 
-/// One end of the wire.
+/// A simulated node.
 pub(crate) struct Node {
     pub(crate) engine: Engine,
-    /// The address that the other end sees.
+    /// The source address that the other node sees, after any NAT.
     pub(crate) outside: SocketAddr,
     pub(crate) peers: BTreeMap<NodeId, TunnelPeer>,
-    /// Packets for the TUN device, each with the kernel's header.
+    /// The packets written to the TUN device, each with its `virtio_net_hdr`.
     pub(crate) received: Vec<Vec<u8>>,
-    /// Frames for the TAP device.
+    /// The frames written to the TAP device.
     pub(crate) frames: Vec<Vec<u8>>,
     pub(crate) events: Vec<Event>,
 }
 
-/// What happens to datagrams in one direction.
+/// The properties of the link in one direction.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Way {
-    /// The largest IP packet that passes. Others are lost without a word.
+    /// The largest IP packet that passes. Larger ones are dropped silently.
     pub(crate) mtu: usize,
     pub(crate) delay: Duration,
 }
 
-/// A datagram on its way.
+/// A datagram in flight.
 #[derive(Debug, Clone)]
 pub(crate) struct Datagram {
     pub(crate) arrives: Moment,
-    /// The end that it is for.
+    /// The index of the destination node.
     pub(crate) to: usize,
     pub(crate) from: SocketAddr,
     pub(crate) ecn: u8,
@@ -49,11 +49,11 @@ pub(crate) struct Datagram {
 /// Two nodes, and the datagrams between them.
 pub(crate) struct Line {
     pub(crate) nodes: [Node; 2],
-    /// From each of them.
+    /// The link's properties, indexed by the sending node.
     pub(crate) ways: [Way; 2],
     pub(crate) now: Moment,
     pub(crate) flying: Vec<Datagram>,
-    /// All that were sent, for those who record them.
+    /// All datagrams that were sent, for tests that inspect or replay them.
     pub(crate) sent: Vec<Datagram>,
 }
 
@@ -61,7 +61,7 @@ pub(crate) fn node_id(end: usize) -> NodeId {
     NodeId::from_bytes([end as u8 + 1; 16])
 }
 
-/// The MAC address of a pod there.
+/// Returns the MAC address of a pod on the node `end`.
 pub(crate) fn mac(end: usize) -> Mac {
     Mac::from_bytes([2, 0, 0, 0, 1, end as u8 + 1])
 }
@@ -72,7 +72,7 @@ impl Node {
         Node { engine, outside: address, peers, received, frames, events }
     }
 
-    /// Takes in datagrams that came together.
+    /// Passes a batch of received datagrams to the engine, and records what it writes to the devices.
     pub(crate) fn receive(&mut self, arrival: &Arrival, bytes: &mut [u8], now: Moment) {
         let Node { engine, received, frames, .. } = self;
         engine.receive(arrival, bytes, now, &mut |packet| {
@@ -82,7 +82,7 @@ impl Node {
     }
 }
 
-/// The keys of one end. A number stands for a handshake.
+/// Returns the keys of the node `end`. Each `number` represents a different handshake.
 pub(crate) fn keys(end: usize, number: u32) -> PeerKeys {
     let direction = |to: usize| DirectionKeys {
         spi: 0x1000 * number + to as u32,
@@ -99,7 +99,7 @@ pub(crate) fn keys(end: usize, number: u32) -> PeerKeys {
 }
 
 impl Line {
-    /// Plain frames on an IPv4 or IPv6 wire with this MTU, that has been there for a while. Nothing is known of the way yet.
+    /// Creates an unencrypted IPv4 or IPv6 link with this MTU. The clock starts at 1000 s, and no probes have been sent yet.
     pub(crate) fn new(is_ipv6: bool, mtu: u32) -> Line {
         let now = Duration::from_secs(1000);
         let address = |end: usize| -> SocketAddr {
@@ -132,14 +132,14 @@ impl Line {
         Line { nodes: [0, 1].map(node), ways: [way; 2], now, flying, sent }
     }
 
-    /// Changes what an end knows of the other.
+    /// Changes the peer configuration on the node `end`.
     pub(crate) fn configure(&mut self, end: usize, change: impl Fn(&mut TunnelPeer)) {
         let node = &mut self.nodes[end];
         node.peers.values_mut().for_each(change);
         node.engine.set_peers(&node.peers, self.now);
     }
 
-    /// Gives both ends the keys of a handshake, and those of an earlier one.
+    /// Gives both nodes the keys of handshake `number`, and also makes them accept those of handshake `old`.
     pub(crate) fn seal(&mut self, cipher: Cipher, number: u32, old: Option<u32>) {
         for end in 0..2 {
             self.configure(end, |peer| {
@@ -150,7 +150,7 @@ impl Line {
         }
     }
 
-    /// Sends packets from the device of an end by one batch.
+    /// Sends packets from the TUN device of the node `end` in one batch.
     pub(crate) fn send(&mut self, end: usize, packets: &[Vec<u8>]) {
         let mut out = Vec::new();
         let wire = &mut |datagrams: &Datagrams<'_>| collect(datagrams, &mut out);
@@ -161,7 +161,7 @@ impl Line {
         self.put_on_wire(end, out);
     }
 
-    /// Sends frames from the TAP device of an end by one batch.
+    /// Sends frames from the TAP device of the node `end` in one batch.
     pub(crate) fn send_frames(&mut self, end: usize, frames: &[Vec<u8>]) {
         let mut out = Vec::new();
         let wire = &mut |datagrams: &Datagrams<'_>| collect(datagrams, &mut out);
@@ -172,7 +172,7 @@ impl Line {
         self.put_on_wire(end, out);
     }
 
-    /// Lets datagrams arrive and engines work for a while.
+    /// Advances the simulation by `time`.
     pub(crate) fn run(&mut self, time: Duration) {
         let end = self.now + time;
         while self.now < end {
@@ -180,7 +180,7 @@ impl Line {
         }
     }
 
-    /// Runs until something holds. Returns how long that took.
+    /// Runs until the condition holds, and returns the elapsed time.
     #[track_caller]
     pub(crate) fn run_until(&mut self, most: Duration, holds: impl Fn(&Line) -> bool) -> Duration {
         let start = self.now;
@@ -191,7 +191,7 @@ impl Line {
         self.now - start
     }
 
-    /// Runs until both ends know how large datagrams may be.
+    /// Runs until both nodes have found the path MTU.
     #[track_caller]
     pub(crate) fn settle(&mut self) {
         let knows = |node: &Node| node.events.iter().any(|event| matches!(event, Event::PathMtu(..)));
@@ -213,7 +213,7 @@ impl Line {
         }
     }
 
-    /// Hands datagrams to their ends, those that fit together at once, as a kernel does (`UDP_GRO`, udp(7)).
+    /// Delivers datagrams to their nodes, and batches consecutive ones of the same flow as the kernel does (`UDP_GRO`, udp(7)).
     pub(crate) fn arrive(&mut self, datagrams: Vec<Datagram>) {
         let mut rest = datagrams.into_iter().peekable();
         while let Some(first) = rest.next() {
@@ -254,7 +254,7 @@ impl Line {
     }
 }
 
-/// Takes datagrams apart, as the kernel does (`UDP_SEGMENT`, udp(7)).
+/// Splits a batch into single datagrams, as the kernel does (`UDP_SEGMENT`, udp(7)).
 pub(crate) fn collect(datagrams: &Datagrams<'_>, out: &mut Vec<(SocketAddr, u8, Vec<u8>)>) -> bool {
     assert!(datagrams.bytes.len() <= 65_507 && datagrams.bytes.len().div_ceil(datagrams.size) <= 64);
     let all = datagrams.bytes.chunks(datagrams.size);

@@ -1,4 +1,4 @@
-//! Many nodes on a net made of data, some of which do not hear each other.
+//! A simulated network of many nodes, some of which cannot reach each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -10,24 +10,24 @@ use tartan_tunnel::{Arrival, Datagrams, Engine, Event, Moment, Settings, TunnelP
 
 use super::{Datagram, Node, collect, mac, node_id};
 
-/// How exact the time on the net is, and how long a datagram takes.
+/// The resolution of simulated time, and the normal latency of a datagram.
 const STEP: Duration = Duration::from_millis(1);
-/// The same to and from nodes that are far away.
+/// The latency of a datagram to or from a distant node.
 const FAR: Duration = Duration::from_millis(10);
 const MTU: usize = 1500;
 
 pub(crate) struct Net {
     pub(crate) nodes: Vec<Node>,
-    /// Pairs that do not hear each other, the smaller first.
+    /// Pairs of nodes that cannot reach each other, with the smaller index first.
     pub(crate) cut: BTreeSet<(usize, usize)>,
-    /// Pairs that lose one in five datagrams at random, the smaller first.
+    /// Pairs of nodes that lose one in five datagrams at random, with the smaller index first.
     pub(crate) lossy: BTreeSet<(usize, usize)>,
     random: u64,
     /// Nodes that are far away from all others.
     pub(crate) far: BTreeSet<usize>,
     pub(crate) now: Moment,
     flying: Vec<Datagram>,
-    /// All that were sent.
+    /// All datagrams that were sent.
     pub(crate) sent: Vec<Datagram>,
 }
 
@@ -35,7 +35,7 @@ pub(crate) fn address(at: usize) -> SocketAddr {
     SocketAddr::from(([192, 0, 2, at as u8 + 1], 8473))
 }
 
-/// The position of the node with an address.
+/// Returns the index of the node with this address.
 fn position(address: SocketAddr) -> usize {
     (0..).find(|at| self::address(*at) == address).unwrap()
 }
@@ -56,7 +56,7 @@ fn keys(own: usize, other: usize) -> PeerKeys {
 }
 
 impl Net {
-    /// All may pass datagrams on, and get the frames for many.
+    /// Creates `count` nodes, which all allow relaying and receive flooded Ethernet frames.
     pub(crate) fn new(count: usize, cut: &[(usize, usize)], is_sealed: bool) -> Net {
         let now = Duration::from_secs(1000);
         let node = |at: usize| {
@@ -96,7 +96,7 @@ impl Net {
         }
     }
 
-    /// Changes what each node knows of each other one, named by their positions.
+    /// Changes every node's configuration of every peer. `change` gets the indexes of the node and of the peer.
     pub(crate) fn configure(&mut self, change: impl Fn(usize, usize, &mut TunnelPeer)) {
         for (at, node) in self.nodes.iter_mut().enumerate() {
             node.peers.values_mut().for_each(|peer| change(at, position(peer.address), peer));
@@ -104,7 +104,7 @@ impl Net {
         }
     }
 
-    /// Has a node do something, and puts what it sends on the net.
+    /// Calls `act` on the engine of node `at`, and puts the datagrams that it sends on the network.
     pub(crate) fn act(
         &mut self,
         at: usize,
@@ -161,7 +161,7 @@ impl Net {
         }
     }
 
-    /// Runs until something holds. Returns how long that took.
+    /// Runs until the condition holds, and returns the elapsed time.
     #[track_caller]
     pub(crate) fn run_until(&mut self, most: Duration, holds: impl Fn(&Net) -> bool) -> Duration {
         let start = self.now;
@@ -172,7 +172,7 @@ impl Net {
         self.now - start
     }
 
-    /// The node that passes datagrams on from one to another, as it was last reported.
+    /// Returns the relay that node `from` last reported for its peer `to`.
     pub(crate) fn relay(&self, from: usize, to: usize) -> Option<usize> {
         let of_peer = |event: &Event| match event {
             Event::Relayed(peer, relay) if *peer == node_id(to) => Some(*relay),

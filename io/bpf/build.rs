@@ -1,4 +1,4 @@
-//! Compiles the programs for the kernel.
+//! Compiles the BPF programs with clang.
 
 use std::env;
 use std::path::PathBuf;
@@ -16,13 +16,13 @@ fn main() -> Result<(), String> {
     println!("cargo::rerun-if-env-changed=CLANG");
     let clang = env::var("CLANG").unwrap_or_else(|_| "clang".into());
     let out = PathBuf::from(env::var("OUT_DIR").map_err(|error| error.to_string())?);
-    // Little and big endian are told apart by the machine that it is built for.
+    // The BPF target must have the byte order of the machine that Tartan is built for.
     let target = match env::var("CARGO_CFG_TARGET_ENDIAN").as_deref() {
         Ok("big") => "bpfeb",
         _ => "bpfel",
     };
     for (object, source, flags) in OBJECTS {
-        // The programs read the same header bytes through pointers of several types.
+        // Strict aliasing is off, because the programs read the same header bytes through pointers of several types.
         let status = Command::new(&clang)
             .args(["-target", target, "-mcpu=v3", "-O2", "-g", "-fno-strict-aliasing", "-Wall", "-Wextra", "-Werror"])
             .args(flags)
@@ -31,7 +31,7 @@ fn main() -> Result<(), String> {
             .status()
             .map_err(|error| {
                 format!(
-                    "cannot start {clang}: {error}\n  programs for the kernel are compiled by clang: apt-get install clang, or set CLANG"
+                    "cannot start {clang}: {error}\n  clang is required to compile the BPF programs: apt-get install clang, or set CLANG"
                 )
             })?;
         if !status.success() {

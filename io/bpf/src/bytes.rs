@@ -1,4 +1,5 @@
-//! The bytes that the flow cache has forwarded for each connection (`connection_bytes` in flows.h). Conntrack does not see them.
+//! Per-connection counters of the bytes that the flow cache forwards (`connection_bytes` in flows.h). Conntrack does not count
+//! these bytes.
 
 use std::sync::Arc;
 
@@ -14,19 +15,19 @@ pub fn connection_id(start_ns: u64, client_port: u16) -> u64 {
 }
 
 impl CachedBytes {
-    /// Returns the IP bytes from a connection's client and from its server.
+    /// Returns the number of IP bytes sent by a connection's client and by its server.
     pub fn get(&self, id: u64) -> [u64; 2] {
         counters(self.0.lookup(&id.to_ne_bytes(), MapFlags::ANY))
     }
 
-    /// Returns a connection's bytes, and frees its counters.
+    /// Returns a connection's byte counts and deletes its counters.
     pub fn take(&self, id: u64) -> [u64; 2] {
         counters(self.0.lookup_and_delete(&id.to_ne_bytes()))
     }
 
-    /// Returns the connections that have counters.
+    /// Returns the IDs of the connections that have counters.
     pub fn ids(&self) -> Vec<u64> {
-        // The iteration starts over if its current key is deleted.
+        // Limit the iteration, because it restarts if its current key is deleted.
         let keys = self.0.keys().take(self.0.max_entries() as usize);
         keys.filter_map(|key| Some(u64::from_ne_bytes(*key.first_chunk()?))).collect()
     }

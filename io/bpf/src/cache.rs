@@ -20,15 +20,16 @@ static WITH_GUARD: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/guarded_cac
 
 /// The key of a map with one element.
 const ONLY_KEY: [u8; 4] = [0; 4];
-/// The name of the map behind [`CachedBytes`].
+/// The name of the BPF map that [`CachedBytes`] reads.
 const CONNECTION_BYTES: &str = "connection_bytes";
-/// The unit and the length of a lease in the cache's index (flows.h).
+/// The time unit of the cache's index (a tick is 2^20 ns), and the lifetime of a cache entry in ticks. See flows.h.
 const TICK_SHIFT: u32 = 20;
 const LEASE_TICKS: u32 = 1_000_000_000 >> TICK_SHIFT;
-/// The step between generations. It changes all bytes, so that a partly written number is no recent generation.
+/// The increment between generation numbers. It changes every byte, so that a partly written number cannot equal a recent
+/// generation.
 const GENERATION_STEP: u32 = 0x9e37_79b1;
 
-/// The kinds of link, each of which has its own two programs.
+/// The kind of link that the flow cache attaches to. Each kind has its own ingress and egress program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LinkRole {
     /// The host end of a pod's veth pair.
@@ -37,22 +38,23 @@ pub enum LinkRole {
     Tunnel,
     /// A link to other nodes or routers.
     Uplink,
-    /// The sleeve's device for IP packets. It caches nothing, but carries connections that were cached on another path.
+    /// The device for IP packets of the sleeve, Tartan's userspace tunnel. Its programs cache nothing, but it can carry
+    /// connections that were cached on another path.
     Sleeve,
-    /// The sleeve's device for Ethernet frames.
+    /// The device for Ethernet frames of the sleeve, Tartan's userspace tunnel.
     SegmentSleeve,
 }
 
 /// The maps that a cache takes over from the previous one.
 #[derive(Debug, Clone, Default)]
 pub struct SharedMaps {
-    /// The bytes of each connection.
+    /// The per-connection byte counters.
     pub bytes: Option<CachedBytes>,
     /// The sequence numbers of TCP connections.
     pub followed: Option<FollowedConnections>,
 }
 
-/// The parameters of the programs.
+/// The settings of the flow cache's BPF programs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CacheOptions {
     /// The conntrack timeout of established TCP connections.
@@ -63,7 +65,7 @@ pub struct CacheOptions {
     pub encapsulates: bool,
     /// The index of the link on which the cache may decapsulate VXLAN packets.
     pub decapsulating_link: Option<u32>,
-    /// Counts each connection's bytes in [`CachedBytes`].
+    /// Whether to count each connection's bytes in [`CachedBytes`].
     pub counts_bytes: bool,
 }
 
@@ -72,13 +74,13 @@ pub struct CacheOptions {
 pub struct CacheUsage {
     /// The number of packets that the cache forwarded.
     pub hits: u64,
-    /// The number of TCP and UDP packets from and to pods with the cache that took the kernel's path.
+    /// The number of TCP and UDP packets that took the kernel's normal path, from or to pods that have the cache attached.
     pub misses: u64,
     /// The number of IP bytes that the cache forwarded.
     pub bytes: u64,
     /// The number of packets that [`CachedBytes`] had no room for.
     pub uncounted: u64,
-    /// The number of entries with a running lease.
+    /// The number of entries that have not expired.
     pub entries: u64,
     /// The maximum number of entries.
     pub capacity: u64,
@@ -87,7 +89,7 @@ pub struct CacheUsage {
 /// The loaded programs of the flow cache. Attached programs keep working after this is dropped.
 #[derive(Debug)]
 pub struct FlowCache {
-    /// The programs for ingress and egress, for each role.
+    /// The ingress and egress programs, with one field for each [`LinkRole`].
     pod: [Classifier; 2],
     tunnel: [Classifier; 2],
     uplink: [Classifier; 2],
@@ -103,7 +105,8 @@ pub struct FlowCache {
     seed: u32,
 }
 
-/// The maps that a new cache reuses. Loading takes about 0.2 s in the kernel's verifier, so it may run in any thread.
+/// A loader for the flow cache, which holds the maps to reuse. Loading spends about 0.2 s in the kernel's verifier, so the
+/// loader can be moved to another thread.
 #[derive(Debug)]
 pub struct CacheLoader {
     guard_maps: Option<Vec<MapHandle>>,
@@ -115,14 +118,15 @@ pub struct CacheLoader {
 pub struct LoadedCache {
     /// The empty cache, which is disabled until [`FlowCache::configure`].
     pub cache: FlowCache,
-    /// The caller must serve these requests, or no TCP connection is cached.
+    /// The cache's requests to relax conntrack entries. The caller must handle them, or no TCP connection is cached.
     pub requests: RelaxRequests,
     /// The reused maps, and new ones for those that were missing.
     pub shared: SharedMaps,
 }
 
 impl CacheLoader {
-    /// With `guards`, the program for a pod's ingress is also its guard, and shares their maps.
+    /// Creates a loader. With `guards`, the program for a pod's ingress also does the anti-spoofing checks, and shares the
+    /// guards' maps.
     ///
     /// # Errors
     /// Fails if the guards' maps cannot be opened again.
@@ -245,7 +249,7 @@ impl FlowCache {
         self.write_settings(0)
     }
 
-    /// Writes `settings` of flows.h.
+    /// Writes the programs' `settings` struct (flows.h).
     fn write_settings(&mut self, generation: u32) -> Result<(), BpfError> {
         self.generation = generation;
         let millis = |time: Duration| i32::try_from(time.as_millis()).unwrap_or(i32::MAX).cast_unsigned();

@@ -21,7 +21,6 @@ pub enum Hook {
 pub struct Slot {
     /// The link's index.
     pub link: u32,
-    /// The direction.
     pub hook: Hook,
     /// Classifiers with lower priorities run first.
     pub priority: u16,
@@ -30,7 +29,7 @@ pub struct Slot {
 }
 
 impl Slot {
-    /// Returns the slot of a pod's guard, which runs before all other classifiers of the link.
+    /// Returns the slot of a pod's guard (anti-spoofing program), which runs before all other classifiers of the link.
     pub const fn of_guard(link: u32) -> Slot {
         Slot { link, hook: Hook::Ingress, priority: 1, handle: 1 }
     }
@@ -41,7 +40,7 @@ impl Slot {
     /// Fails if the kernel refuses.
     pub fn clear(self) -> Result<(), BpfError> {
         log_libbpf();
-        // Queries and removals need a descriptor, but not that of a program.
+        // libbpf-rs requires a file descriptor to query or remove a classifier, but it need not refer to a program.
         let no_program = to("open /dev/null", File::open("/dev/null").map_err(libbpf_rs::Error::from))?;
         let mut hook = self.tc_hook(no_program.as_fd());
         if hook.query().is_ok() { to("detach a BPF program", hook.detach()) } else { Ok(()) }
@@ -61,7 +60,7 @@ impl Slot {
     }
 }
 
-/// A loaded program that can be attached to links. It stays loaded as long as any link has it.
+/// A loaded program that can be attached to links. It stays loaded as long as it is attached to any link.
 #[derive(Debug)]
 pub struct Classifier {
     program: OwnedFd,
@@ -84,15 +83,15 @@ impl Classifier {
         self.id
     }
 
-    /// Attaches the program, and atomically replaces the one that is in the slot. The link must have its qdisc.
+    /// Attaches the program, and atomically replaces any program in the slot. The link must already have the required qdisc.
     ///
     /// # Errors
-    /// Fails if the kernel refuses, also because the link is gone.
+    /// Fails if the kernel refuses, for example because the link no longer exists.
     pub fn attach(&self, slot: Slot) -> Result<(), BpfError> {
         to("attach a BPF program to an interface", slot.tc_hook(self.program.as_fd()).attach()).map(drop)
     }
 
-    /// Returns the ID of the program in a slot, whichever it is.
+    /// Returns the ID of the program that is attached in `slot`, which may be a different program.
     pub(crate) fn occupant_of(&self, slot: Slot) -> Option<u32> {
         slot.tc_hook(self.program.as_fd()).query().ok()
     }

@@ -1,4 +1,5 @@
-//! The TCP connections whose sequence numbers the flow cache follows, and its requests to relax their conntrack entries (tcp.h).
+//! The TCP connections whose sequence numbers the flow cache tracks, and the cache's requests to relax the TCP window checks of
+//! their conntrack entries (tcp.h).
 
 use std::cell::RefCell;
 use std::net::{IpAddr, SocketAddr};
@@ -11,7 +12,7 @@ use libbpf_rs::{MapCore, MapHandle, Program, RingBuffer, RingBufferBuilder};
 
 use crate::{BpfError, sys, to};
 
-/// The name of the map of sequence numbers. It changes with the map's layout.
+/// The name of the map of TCP sequence numbers. Change the name whenever the map's layout changes.
 pub(crate) const SEQUENCES: &str = "sequences_v1";
 /// The size of `struct tuple` in packet.h.
 const TUPLE_SIZE: usize = 40;
@@ -19,7 +20,7 @@ const TUPLE_SIZE: usize = 40;
 /// A TCP connection's client and server, before NAT.
 pub type Ends = [SocketAddr; 2];
 
-/// The connections that the flow cache follows. Clones refer to the same map, which outlives the cache.
+/// The TCP connections whose sequence numbers the flow cache tracks. Clones refer to the same map, which outlives the cache.
 #[derive(Debug, Clone)]
 pub struct FollowedConnections(pub(crate) Arc<MapHandle>);
 
@@ -32,18 +33,18 @@ impl FollowedConnections {
         maps.find(|map| map.name() == SEQUENCES).map(|map| FollowedConnections(Arc::new(map)))
     }
 
-    /// Stops following the connections for which `is_tracked` returns false.
+    /// Removes the connections for which `is_tracked` returns false.
     pub fn retain(&self, mut is_tracked: impl FnMut(Ends) -> bool) {
-        // The iteration starts over if its current key is deleted.
+        // Limit the iteration, because it restarts if its current key is deleted.
         let keys: Vec<Vec<u8>> = self.0.keys().take(self.0.max_entries() as usize).collect();
         for key in keys.iter().filter(|key| !parse_ends(key).is_some_and(&mut is_tracked)) {
-            // The programs may have deleted it meanwhile.
+            // The BPF programs may have deleted the key in the meantime.
             self.0.delete(key).ok();
         }
     }
 }
 
-/// The queue in which the flow cache asks for conntrack entries to be relaxed.
+/// The ring buffer in which the flow cache asks the agent to relax the TCP window checks of conntrack entries.
 #[derive(Debug)]
 pub struct RelaxRequests(pub(crate) MapHandle);
 
@@ -70,7 +71,7 @@ impl RelaxRequests {
 }
 
 impl RequestReader {
-    /// Waits for requests. Returns none after the timeout, or if a signal interrupts the wait.
+    /// Waits for requests. Returns an empty list after the timeout, or if a signal interrupts the wait.
     pub fn wait(&self, timeout: Duration) -> Vec<Ends> {
         self.ring.poll_raw(timeout);
         self.received.take()

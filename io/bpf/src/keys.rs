@@ -29,22 +29,24 @@ impl Set {
     }
 }
 
-/// Kinds of a port, as bits.
+/// Bit flags that mark a port as a tunnel port or a control port.
 const TUNNEL_PORT: u8 = 1;
 const CONTROL_PORT: u8 = 2;
 /// Number of ports of each protocol.
 const PORTS: usize = 1 << 16;
 
-/// Where the maps hold an element.
+/// The location of a set element in the BPF maps.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Place {
-    /// As a key of a set.
+    /// A key in one of the sets.
     Key(Set, Vec<u8>),
-    /// As a bit in the byte of a port, by its position in `ports`, which is the number that the bytes of a packet make.
+    /// A bit in the `ports` array: the port's index and the bit mask. The index is based on the port number in network byte
+    /// order, as the programs read it from a packet.
     Port(usize, u8),
 }
 
-/// Returns the place of an element; `link` is the index of the pod's link that it names. None if no program uses it.
+/// Returns the location of an element in the maps, or `None` if no program uses the element. `link` is the index of the pod
+/// link that the element refers to.
 pub(crate) fn place(element: &Element, link: u32) -> Option<Place> {
     let port = |protocol: Protocol, port: u16, bit| {
         let first = if protocol == Protocol::Udp { PORTS } else { 0 };
@@ -70,13 +72,13 @@ pub(crate) fn place(element: &Element, link: u32) -> Option<Place> {
     })
 }
 
-/// Returns the slot of a link in the cache of sources.
+/// Returns the slot of a link in the source address cache.
 pub(crate) fn source_slot(link: u32) -> [u8; 4] {
     const SOURCE_SLOTS: u32 = 65536;
     (link % SOURCE_SLOTS).to_ne_bytes()
 }
 
-/// Returns the slot of a node in the cache of nodes, and its value there. An empty slot is all zero.
+/// Returns the slot of a node address in the node cache, and the value to store there. An empty slot is all zeros.
 pub(crate) fn cached_node(of: IpAddr) -> ([u8; 4], Vec<u8>) {
     const NODE_SLOTS: u32 = 4096;
     let node = address(of);
@@ -86,7 +88,7 @@ pub(crate) fn cached_node(of: IpAddr) -> ([u8; 4], Vec<u8>) {
     (slot.to_ne_bytes(), node)
 }
 
-/// Cached source addresses of a link with one MAC address, one of each family (`struct cached_sources`).
+/// The cached source addresses of one link and MAC address, at most one per family (`struct cached_sources`).
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct CachedSources {
     /// The link and the MAC address. None if the slot is empty.
@@ -122,8 +124,9 @@ impl CachedSources {
         [&link.to_ne_bytes()[..], &mac.bytes(), &families.to_ne_bytes(), &ipv4, &ipv6].concat()
     }
 
-    /// Adds or removes a source if the slot allows it, and returns whether it changed. Link-local addresses are not cached,
-    /// because few packets have them.
+    /// Adds or removes a source address, and returns true if the slot changed. Does nothing if the slot belongs to another link
+    /// or MAC address, or holds another address of the family. Link-local addresses are not cached, because few packets use
+    /// them.
     pub(crate) fn update(&mut self, link: u32, mac: Mac, address: IpAddr, present: bool) -> bool {
         if self.owner.is_some_and(|owner| owner != (link, mac)) {
             return false;
@@ -137,7 +140,8 @@ impl CachedSources {
     }
 }
 
-/// Sets an empty field, or clears one with this value. Returns whether it did.
+/// If `present`, stores `value` in an empty field. Otherwise clears a field that holds `value`. Returns true if the field
+/// changed.
 fn exchange<T: PartialEq>(field: &mut Option<T>, value: T, present: bool) -> bool {
     let (from, to) = if present { (None, Some(value)) } else { (Some(value), None) };
     let fits = *field == from;
@@ -151,7 +155,7 @@ fn frame(link: u32, mac: Mac) -> Vec<u8> {
     [&link.to_ne_bytes()[..], &mac.bytes(), &[0; 2]].concat()
 }
 
-/// Encodes an address behind its EtherType (`struct address`).
+/// Encodes an address as its EtherType followed by its bytes (`struct address`).
 fn address(of: IpAddr) -> Vec<u8> {
     const ETH_P_IP: u16 = 0x0800;
     const ETH_P_IPV6: u16 = 0x86dd;
@@ -162,7 +166,7 @@ fn address(of: IpAddr) -> Vec<u8> {
     }
 }
 
-/// Numbered as in guard.bpf.c.
+/// The denial reasons, indexed by their numbers in guard.bpf.c.
 const REASONS: [Reason; 11] = [
     Reason::Mac,
     Reason::Ipv4,

@@ -1,8 +1,10 @@
-//! Tartan's BPF programs: the [`Guards`] of routed pods and the node, and the [`FlowCache`].
+//! Tartan's BPF programs: the [`Guards`], which protect against spoofing by routed pods and protect the node, and the
+//! [`FlowCache`].
 //!
-//! The guards make the checks of the nftables rules in table inet (`core/dataplane/src/antispoof.rs`) at less cost per packet. A classifier
-//! on each pod's link checks what the pod sends; programs at netfilter's hook `input` check packets to the node. The
-//! classifiers live as long as their link. Pins in a BPF file system keep the programs at the hook while no agent runs.
+//! The guards do the same checks as the nftables rules in the inet table (`core/dataplane/src/antispoof.rs`), at a lower cost
+//! per packet. A classifier on each pod's link checks what the pod sends, and programs at the netfilter `input` hook check
+//! packets to the node. The classifiers exist as long as their link. Pins in a BPF file system keep the netfilter programs
+//! attached while no agent runs.
 
 mod bytes;
 mod cache;
@@ -36,34 +38,32 @@ pub use subject::Subject;
 
 /// The programs that clang compiled from guard.bpf.c.
 static OBJECT: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/guard.bpf.o"));
-/// The programs at netfilter's hook `input`, and the family whose packets each sees.
+/// The programs for the netfilter `input` hook, each with its protocol family.
 const AT_INPUT: [(&str, i32); 2] =
     [("node_ipv4", libbpf_rs::NFPROTO_IPV4), ("node_ipv6", libbpf_rs::NFPROTO_IPV6)];
-/// How many priorities are tried at the hook. The kernel attaches one program to each, and a new agent attaches its own
-/// before it removes those of the previous one.
+/// Number of priorities to try at the netfilter hook. The kernel allows one program per priority, and a new agent attaches its
+/// programs before it removes the previous agent's.
 const PRIORITIES: i32 = 8;
 
-/// Why BPF programs cannot be used.
+/// An error that prevents the use of BPF programs.
 #[derive(Debug, Error)]
 pub enum BpfError {
-    /// The folder of pins cannot be created or mounted.
+    /// The directory for pins cannot be created or mounted.
     #[error("cannot mount a BPF file system at {folder}")]
     Folder {
-        /// The folder.
         folder: PathBuf,
         /// The kernel's error.
         #[source]
         source: io::Error,
     },
-    /// The folder that the configuration names is not on a BPF file system, nor in one.
+    /// The configured directory for pins is not on a BPF file system, and neither is its parent.
     #[error(
         "there is no BPF file system at {folder}; mount one there (`mount -t bpf bpf DIR`), or remove `bpf_dir` from the configuration"
     )]
     NotMounted {
-        /// The folder.
         folder: PathBuf,
     },
-    /// All pins would end with the container or the private mount namespace.
+    /// The agent runs in a container or a private mount namespace, so its pins would disappear when that exits.
     #[error(
         "BPF programs would be unloaded when this agent's container or mount namespace exits; run the agent on the \
          host, or set `bpf_dir` to a directory on the host's BPF file system"
@@ -72,13 +72,13 @@ pub enum BpfError {
     /// The kernel or libbpf refused a request.
     #[error("cannot {action}")]
     Refused {
-        /// The request.
+        /// The operation that failed.
         action: &'static str,
-        /// The error of libbpf.
+        /// The error from libbpf.
         #[source]
         source: libbpf_rs::Error,
     },
-    /// The kernel has no nftables, whose sets the programs are filled from.
+    /// The kernel has no nftables. The BPF maps are filled from the nftables sets.
     #[error("the kernel has no nf_tables, which BPF anti-spoofing also requires")]
     NoNftables,
     /// The compiled object lacks a program or map.
@@ -86,12 +86,12 @@ pub enum BpfError {
     Missing(&'static str),
 }
 
-/// Adds the request to an error of libbpf.
+/// Converts a libbpf error to a [`BpfError`] that names the failed action.
 fn to<T>(action: &'static str, result: libbpf_rs::Result<T>) -> Result<T, BpfError> {
     result.map_err(|source| BpfError::Refused { action, source })
 }
 
-/// Loaded programs and their maps.
+/// The loaded anti-spoofing programs and their maps.
 #[derive(Debug)]
 pub struct Guards {
     pins: Pins,
@@ -99,17 +99,17 @@ pub struct Guards {
     pod_program: Classifier,
     /// The ID of the flow cache's program for pods' links, which contains the same guard.
     cached_pod_program: Option<u32>,
-    /// The programs at netfilter's hook. They end with this process unless they are pinned.
+    /// The programs attached to the netfilter hook. Unless they are pinned, they are detached when this process exits.
     at_input: Vec<(&'static str, Link)>,
     maps: Maps,
 }
 
 impl Guards {
-    /// Loads the programs for the calling thread's network namespace, and attaches those at the node's hook. Their maps are
-    /// empty: fill them, then call [`Guards::take_over`]. Counters that are pinned continue.
+    /// Loads the programs for the calling thread's network namespace, and attaches the node's programs to the netfilter hook.
+    /// The maps start empty: fill them, then call [`Guards::take_over`]. Pinned counters keep their values.
     ///
     /// # Errors
-    /// When the kernel has no BPF, or no programs at netfilter's hooks (before Linux 6.4).
+    /// Fails if the kernel has no BPF, or cannot attach programs to netfilter hooks (before Linux 6.4).
     pub fn load(pins: Pins) -> Result<Guards, BpfError> {
         log_libbpf();
         pins.prepare()?;
@@ -123,36 +123,36 @@ impl Guards {
         })
     }
 
-    /// Adds an element; `link` is the index of the pod's link that it names. Elements that only nftables rules use are
-    /// ignored.
+    /// Adds a set element to the maps. `link` is the index of the pod link that the element refers to. Elements that only
+    /// nftables rules use are ignored.
     ///
     /// # Errors
-    /// When a map is full.
+    /// Fails if a map is full.
     pub fn insert(&self, element: &Element, link: u32) -> Result<(), BpfError> {
         self.maps.insert(element, link)
     }
 
-    /// Removes an element; `link` is the index of the pod's link that it names.
+    /// Removes a set element from the maps. `link` is the index of the pod link that the element refers to.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// Fails if the kernel refuses.
     pub fn remove(&self, element: &Element, link: u32) -> Result<(), BpfError> {
         self.maps.remove(element, link)
     }
 
-    /// Guards a pod's link, which must have the qdisc `clsact` or `ingress`. Programs of previous
-    /// agents are detached once this one is attached.
+    /// Attaches the guard to a pod's link, which must have the `clsact` or `ingress` qdisc. Then detaches the programs of
+    /// previous agents.
     ///
     /// # Errors
-    /// When the kernel refuses, also because the link is gone.
+    /// Fails if the kernel refuses, for example because the link no longer exists.
     pub fn guard(&self, link: u32) -> Result<(), BpfError> {
         self.pod_program.attach(Slot::of_guard(link))?;
         pod_link::detach_from_tcx(link);
         Ok(())
     }
 
-    /// Guards a pod's link without a qdisc, so that its qdisc can be replaced. [`Guards::guard`] removes this guard, also in
-    /// the next agent.
+    /// Attaches the guard to a pod's link through tcx, which needs no qdisc, so that the link's qdisc can be replaced safely.
+    /// [`Guards::guard`] removes this temporary guard, even if a later agent calls it.
     ///
     /// # Errors
     /// Fails before Linux 6.6, which has no tcx.
@@ -170,7 +170,8 @@ impl Guards {
         if is_alone { Ok(()) } else { self.guard(link) }
     }
 
-    /// Accepts the program of a cache that shares these guards' maps as a pod's guard.
+    /// Registers the pod program of `cache` as a valid guard for [`Guards::is_guarded`]. The cache must share these guards'
+    /// maps.
     pub fn accept(&mut self, cache: &FlowCache) {
         self.cached_pod_program = Some(cache.program(LinkRole::Pod, Hook::Ingress).id());
     }
@@ -181,10 +182,11 @@ impl Guards {
         found.is_some_and(|found| found == self.pod_program.id() || Some(found) == self.cached_pod_program)
     }
 
-    /// Pins the programs at the node's hook, so that they outlive this process, and removes those of previous agents.
+    /// Pins the programs at the netfilter hook so that they outlive this process, and removes the programs of previous agents.
     ///
     /// # Errors
-    /// When they cannot be pinned. Then they end with this process, and the previous ones stay.
+    /// Fails if the programs cannot be pinned. They are then detached when this process exits, and the previous programs
+    /// remain.
     pub fn take_over(&mut self) -> Result<(), BpfError> {
         let id = |link: &Link| to("read the id of a BPF program", link.info()).map(|info| info.id);
         let folder = self.pins.folder();
@@ -200,23 +202,24 @@ impl Guards {
         Ok(())
     }
 
-    /// Returns what was denied since the counters were created. A counter is deleted a day after its last packet.
+    /// Returns the counters of denied packets. A counter is deleted one day after its last packet.
     ///
     /// # Errors
-    /// When the counters cannot be read.
+    /// Fails if the counters cannot be read.
     pub fn denied(&self) -> Result<Vec<Denied>, BpfError> {
         self.maps.denied()
     }
 }
 
-/// Sends the messages of libbpf to the log instead of standard error. It warns also when a query finds nothing.
+/// Sends libbpf's messages to the debug log instead of standard error. libbpf warns even when a query merely finds nothing.
 fn log_libbpf() {
     libbpf_rs::set_print(Some((libbpf_rs::PrintLevel::Warn, |_, text| {
         tracing::debug!("{}", text.trim_end());
     })));
 }
 
-/// Loads the programs with the pinned counters of previous agents, or with new ones if another release had another layout.
+/// Loads the programs with the counters that previous agents pinned. Starts with new counters if that fails, for example
+/// because another release used a different layout.
 fn open_with_counters(pin: &Path) -> Result<Object, BpfError> {
     match open(pin) {
         Err(_) if pin.exists() => {
@@ -246,7 +249,7 @@ fn attach_at_input(object: &Object) -> Result<Vec<(&'static str, Link)>, BpfErro
     AT_INPUT.into_iter().map(attach).collect()
 }
 
-/// Attaches a program to the hook `input` at the first free priority.
+/// Attaches a program to the netfilter `input` hook at the first free priority.
 fn attach_to_hook(program: &ProgramMut<'_>, family: i32) -> Result<Link, BpfError> {
     let mut last = None;
     for offset in 0..PRIORITIES {

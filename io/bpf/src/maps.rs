@@ -1,4 +1,4 @@
-//! The maps of loaded programs: elements of the nftables sets go in, counters come out.
+//! Access to the guards' BPF maps: writes the elements of the nftables sets to them, and reads the counters.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tartan_model::{IfName, Mac};
 use crate::keys::{self, CachedSources, Place, Set};
 use crate::{BpfError, to};
 
-/// The map of counters, which is pinned and passed on to the next agent.
+/// The name of the map of counters, which is pinned so that the next agent can reuse it.
 pub(crate) const DENIED: &str = "denied";
 const PORTS: &str = ".data.ports";
 /// A counter is deleted this long after its last packet.
@@ -22,9 +22,9 @@ const MAX_IDLE: Duration = Duration::from_secs(24 * 60 * 60);
 /// Packets that were denied on one interface for one reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Denied {
-    /// The interface that received them.
+    /// The interface that received the packets.
     pub interface: IfName,
-    /// Why they were denied.
+    /// The reason for the denial.
     pub reason: Reason,
     /// Number of packets since the counter was created.
     pub packets: u64,
@@ -65,17 +65,17 @@ impl Maps {
         self.sets.iter().chain(others).map(|map| to("open a BPF map", MapHandle::try_from(map))).collect()
     }
 
-    /// Adds an element that names a link by this index.
+    /// Adds an element. `link` is the index of the link that the element refers to.
     pub(crate) fn insert(&self, element: &Element, link: u32) -> Result<(), BpfError> {
         self.update_set(element, link, true)?;
-        // The programs look up in the sets what the cache does not have.
+        // A failure is harmless here, because the programs fall back to the sets on a cache miss.
         if let Err(error) = self.update_cache(element, link, true) {
             tracing::debug!("{element:?} is not cached: {error}");
         }
         Ok(())
     }
 
-    /// Removes an element that names a link by this index.
+    /// Removes an element. `link` is the index of the link that the element refers to.
     pub(crate) fn remove(&self, element: &Element, link: u32) -> Result<(), BpfError> {
         self.update_cache(element, link, false)?;
         self.update_set(element, link, false)

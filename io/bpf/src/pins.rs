@@ -1,4 +1,4 @@
-//! Where pins are, on a BPF file system: they keep the programs at netfilter's hook while no agent runs.
+//! Manages pins on a BPF file system. The pins keep programs attached to the netfilter hook while no agent runs.
 
 use std::ffi::OsStr;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -11,40 +11,43 @@ use nix::sys::statfs::{FsType, statfs};
 use crate::maps::DENIED;
 use crate::{AT_INPUT, BpfError};
 
-/// The folder of pins inside the agent's run folder, unless the configuration names another.
+/// The default directory for pins, relative to the agent's run directory.
 pub const FOLDER: &str = "bpf";
 
-/// The folder of an agent's pins.
+/// The directory that holds an agent's BPF pins.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pins {
     folder: PathBuf,
-    /// The folder inside the run folder, where an agent mounts a BPF file system itself. Earlier agents may have pins there.
+    /// The default directory inside the run directory, where the agent mounts a BPF file system itself. Even if another
+    /// directory is configured, previous agents may have left pins here.
     own: PathBuf,
 }
 
 impl Pins {
-    /// The pins of an agent with this run folder. `given` is a folder on a BPF file system that is mounted already.
+    /// Returns the pins of an agent with the run directory `run`. `given` is the configured directory, if any, which must be on
+    /// a BPF file system that is already mounted.
     pub fn new(run: &Path, given: Option<PathBuf>) -> Pins {
         let own = run.join(FOLDER);
         Pins { folder: given.unwrap_or_else(|| own.clone()), own }
     }
 
-    /// The folder.
+    /// Returns the directory that holds the pins.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// Whether there is something for [`Pins::remove`].
+    /// Returns true if [`Pins::remove`] has anything to remove.
     pub fn is_kept(&self) -> bool {
         self.folders().any(|folder| pins_in(folder).next().is_some())
             || self.own.is_dir() && !self.has_mount_of_host()
     }
 
-    /// Removes all pins, which ends the programs at the node's hook, and what agents made for them. Those on pods' links stay as
-    /// long as the links. A folder that is a mount point of others, or has pins of other programs, stays.
+    /// Removes all pins, which detaches the programs from the netfilter hook, and removes the directories and mounts that
+    /// agents created for the pins. Programs on pod links remain until the links are deleted. A directory is kept if something
+    /// else mounted it, or if it holds other programs' pins.
     ///
     /// # Errors
-    /// When the agent's own folder cannot be unmounted or removed.
+    /// Fails if the agent's own directory cannot be unmounted or removed.
     pub fn remove(&self) -> io::Result<()> {
         self.retain(&[]);
         if self.folder != self.own && is_bpf(&self.folder) {
@@ -62,15 +65,15 @@ impl Pins {
         }
     }
 
-    /// Removes the pins of all agents but these.
+    /// Removes the pins of this agent and of previous agents, except those in `kept`.
     pub(crate) fn retain(&self, kept: &[PathBuf]) {
         for pin in self.folders().flat_map(pins_in).filter(|pin| !kept.contains(pin)) {
             let _ = fs::remove_file(pin);
         }
     }
 
-    /// Makes the folder. Only the agent's own one gets a BPF file system, unless there is one: of a previous agent, or, in a
-    /// container, of its node.
+    /// Creates the directory for pins. Mounts a BPF file system only on the default directory, and only if none is there yet
+    /// (from a previous agent or, in a container, from the host).
     pub(crate) fn prepare(&self) -> Result<(), BpfError> {
         let refused = |source| BpfError::Folder { folder: self.folder.clone(), source };
         if is_bpf(&self.folder) {
@@ -91,7 +94,7 @@ impl Pins {
             .map_err(|errno| refused(errno.into()))
     }
 
-    /// Whether the agent's own folder is a BPF file system that this container was given.
+    /// Returns true if the default directory is a BPF file system that was mounted into this container from the host.
     fn has_mount_of_host(&self) -> bool {
         is_bpf(&self.own) && is_in_container()
     }
@@ -102,13 +105,13 @@ impl Pins {
     }
 }
 
-/// The pins of agents in a folder. Other programs may have theirs in the same file system.
+/// Returns the paths of Tartan's pins in a directory. Other programs may have pins in the same file system.
 fn pins_in(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     entries.filter(|entry| is_ours(&entry.file_name())).map(|entry| entry.path())
 }
 
-/// Whether a pin has a name that this or an earlier release gives.
+/// Returns true if this release or an earlier one uses this name for a pin.
 fn is_ours(name: &OsStr) -> bool {
     let name = name.to_string_lossy();
     let is_program = |(program, id): (&str, &str)| {
@@ -117,8 +120,9 @@ fn is_ours(name: &OsStr) -> bool {
     name == DENIED || name.rsplit_once('-').is_some_and(is_program)
 }
 
-/// Whether what is mounted here outlives this process: in a container, behind `ip netns exec` and in a service with private mounts it
-/// goes with them, while the node's network stays. Mount ids are unique across namespaces (proc_pid_mountinfo(5)).
+/// Returns true if mounts made by this process outlive it. They do not in a container, under `ip netns exec`, or in a service
+/// with private mounts, although the node's network remains. Compares mount IDs with those of PID 1, because mount IDs are
+/// unique across namespaces (proc_pid_mountinfo(5)).
 fn outlives_us() -> bool {
     let first_mount = |process: &str| {
         let mounts = fs::read_to_string(format!("/proc/{process}/mountinfo")).ok()?;
@@ -129,7 +133,7 @@ fn outlives_us() -> bool {
 }
 
 fn is_in_container() -> bool {
-    /// The number of the machine's first PID namespace (`PROC_PID_INIT_INO` of Linux).
+    /// The inode number of the initial PID namespace (`PROC_PID_INIT_INO` in Linux).
     const FIRST_PID_NAMESPACE: u64 = 0xefff_fffc;
     fs::metadata("/proc/self/ns/pid").map_or(true, |found| found.ino() != FIRST_PID_NAMESPACE)
 }

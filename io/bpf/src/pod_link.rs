@@ -1,8 +1,8 @@
-//! Where a program guards a pod's link: the first classifier at its ingress (tc-bpf(8)).
+//! Detaches guards from a pod's link. The guard is normally the first ingress classifier of the link (tc-bpf(8)).
 //!
-//! Release 0.1.0 moved its program from there to tcx, which the kernel runs before all classifiers (net/core/dev.c,
-//! `sch_handle_ingress`). Later agents do not fill the maps of that program, so it is detached once the link has another
-//! guard. This waits for an RCU grace period under the lock of all links (kernel/bpf/tcx.c, `tcx_prog_detach`).
+//! Release 0.1.0 moved its program to tcx, which the kernel runs before all classifiers (net/core/dev.c, `sch_handle_ingress`).
+//! Later agents do not fill that program's maps, so they detach it once the link has another guard. Detaching waits for an RCU
+//! grace period while holding the RTNL lock (kernel/bpf/tcx.c, `tcx_prog_detach`).
 
 use std::os::fd::AsFd;
 
@@ -10,10 +10,10 @@ use libbpf_rs::Program;
 
 use crate::{Slot, sys};
 
-/// The name of the program, also in earlier releases.
+/// The name of the guard program for pod links. Earlier releases use the same name.
 pub(crate) const PROGRAM: &str = "tartan_pod";
 
-/// Detaches the programs of any agent from the ingress of a pod's link, which nftables must guard by then.
+/// Detaches the guard programs of any agent from the ingress of a pod's link. nftables rules must already protect the link.
 pub fn unguard(link: u32) {
     detach_from_tcx(link);
     if let Err(error) = Slot::of_guard(link).clear() {
@@ -23,9 +23,10 @@ pub fn unguard(link: u32) {
     }
 }
 
-/// Detaches the guards at tcx of a link: those of release 0.1.0, and temporary ones. Another guard must be there before.
+/// Detaches the guards that are attached to a link through tcx: those of release 0.1.0, and temporary ones. The link must
+/// already have another guard.
 pub(crate) fn detach_from_tcx(link: u32) {
-    // Without tcx (before Linux 6.6) and without the link there is nothing to detach.
+    // The query fails if there is no tcx (before Linux 6.6) or the link is gone. Then there is nothing to detach.
     let attached = sys::programs_at_tcx(link).unwrap_or_default();
     for program in attached.into_iter().filter_map(|id| Program::fd_from_id(id).ok()) {
         if sys::has_name(program.as_fd(), PROGRAM)

@@ -1,4 +1,4 @@
-//! The things whose flows the cache can invalidate separately (changes.h).
+//! The addresses and links whose cached flows can be invalidated selectively (changes.h).
 
 use std::net::IpAddr;
 
@@ -7,7 +7,7 @@ use tartan_model::Mac;
 /// The size of the map `changes`, as a power of two.
 const SUBJECT_BITS: u32 = 14;
 
-/// Something that a change concerns. Subjects with the same hash are invalidated together.
+/// An address or link whose cached flows can be invalidated. Subjects with the same hash are invalidated together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
     /// The flows from or to an address, before or after NAT.

@@ -1,4 +1,5 @@
-//! System calls that libbpf-rs does not wrap: programs at tcx (Linux 6.6, kernel/bpf/tcx.c), and their names and maps.
+//! System calls that libbpf-rs does not wrap: managing tcx programs (Linux 6.6, kernel/bpf/tcx.c), and reading a program's name
+//! and maps.
 
 use std::io;
 use std::mem::{size_of, zeroed};
@@ -10,15 +11,15 @@ use libbpf_rs::libbpf_sys::{
     bpf_prog_query_opts,
 };
 
-/// The most programs that a link can have at tcx (`BPF_MPROG_MAX`).
+/// Maximum number of tcx programs on a link (`BPF_MPROG_MAX`).
 const MAX_PROGRAMS: u32 = 64;
 /// Maximum number of maps that a program can use (`MAX_USED_MAPS`).
 const MAX_MAPS: u32 = 64;
 
-/// Returns the ids of the programs at tcx of a link's ingress.
+/// Returns the IDs of the programs attached to a link's tcx ingress hook.
 ///
 /// # Errors
-/// When the kernel has no tcx, or no such link.
+/// Fails if the kernel has no tcx, or the link does not exist.
 pub(crate) fn programs_at_tcx(link: u32) -> io::Result<Vec<u32>> {
     let mut ids = [0_u32; MAX_PROGRAMS as usize];
     // SAFETY: the struct consists of numbers and pointers, for which zero is a valid value.
@@ -38,21 +39,21 @@ pub(crate) fn programs_at_tcx(link: u32) -> io::Result<Vec<u32>> {
     Ok(ids.into_iter().take(count as usize).collect())
 }
 
-/// Attaches a program to tcx of a link's ingress.
+/// Attaches a program to a link's tcx ingress hook.
 pub(crate) fn attach_to_tcx(program: BorrowedFd<'_>, link: u32) -> io::Result<()> {
     let (program, link) = (program.as_raw_fd(), link.cast_signed());
     // SAFETY: the descriptor is open, and a null pointer means no options.
     to_result(unsafe { bpf_prog_attach_opts(program, link, BPF_TCX_INGRESS, ptr::null()) })
 }
 
-/// Detaches a program from tcx of a link's ingress.
+/// Detaches a program from a link's tcx ingress hook.
 pub(crate) fn detach_from_tcx(program: BorrowedFd<'_>, link: u32) -> io::Result<()> {
     let (program, link) = (program.as_raw_fd(), link.cast_signed());
     // SAFETY: the descriptor is open, and a null pointer means no options.
     to_result(unsafe { bpf_prog_detach_opts(program, link, BPF_TCX_INGRESS, ptr::null()) })
 }
 
-/// Whether a program has this name.
+/// Returns true if the program has this name.
 pub(crate) fn has_name(program: BorrowedFd<'_>, name: &str) -> bool {
     // SAFETY: the struct consists of numbers and pointers, for which zero is a valid value.
     let mut info: bpf_prog_info = unsafe { zeroed() };
@@ -63,7 +64,7 @@ pub(crate) fn has_name(program: BorrowedFd<'_>, name: &str) -> bool {
     answer == 0 && found.eq(name.bytes())
 }
 
-/// Returns the IDs of the maps that a program uses, or none if they cannot be read.
+/// Returns the IDs of the maps that a program uses, or an empty list if they cannot be read.
 pub(crate) fn maps_of(program: BorrowedFd<'_>) -> Vec<u32> {
     let mut ids = [0_u32; MAX_MAPS as usize];
     // SAFETY: the struct consists of numbers and pointers, for which zero is a valid value.
@@ -75,7 +76,7 @@ pub(crate) fn maps_of(program: BorrowedFd<'_>) -> Vec<u32> {
     ids.into_iter().take(if answer == 0 { info.nr_map_ids as usize } else { 0 }).collect()
 }
 
-/// Converts an answer of libbpf, which reports an error as a negative errno.
+/// Converts a libbpf return value, which is a negative errno on failure, to a result.
 fn to_result(answer: i32) -> io::Result<()> {
     if answer < 0 { Err(io::Error::from_raw_os_error(-answer)) } else { Ok(()) }
 }

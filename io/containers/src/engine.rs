@@ -1,4 +1,4 @@
-//! An engine that runs containers, and single requests to it.
+//! A blocking client for the API of a container engine.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -16,47 +16,47 @@ use tokio::time::timeout;
 use crate::events::Events;
 use crate::request::{EngineError, broken, refused, request};
 
-/// Docker or podman behind its socket.
+/// A client for Docker or podman, which connects through the engine's Unix socket.
 #[derive(Debug, Clone)]
 pub struct Engine {
     socket: PathBuf,
 }
 
 impl Engine {
-    /// The engine that listens at this socket. Nobody connects to it before it is asked for something.
+    /// Creates a client for the engine that listens on `socket`. Does not connect until a request is made.
     pub fn new(socket: &Path) -> Engine {
         Engine { socket: socket.into() }
     }
 
-    /// Asks for something. The path comes percent-encoded, with its query.
+    /// Sends a GET request. `path` includes the query and must already be percent-encoded.
     ///
     /// # Errors
-    /// When there is no answer within `time`, or it is a refusal.
+    /// Fails if there is no response within `time`, or the engine returns an error.
     pub fn get(&self, path: &str, time: Duration) -> Result<Value, EngineError> {
         self.ask(Method::GET, path, None, time)
     }
 
-    /// Has the engine do something with an object.
+    /// Sends a POST request with a JSON body.
     ///
     /// # Errors
-    /// When there is no answer within `time`, or it is a refusal.
+    /// Fails if there is no response within `time`, or the engine returns an error.
     pub fn post(&self, path: &str, body: &Value, time: Duration) -> Result<Value, EngineError> {
         self.ask(Method::POST, path, Some(body), time)
     }
 
-    /// Removes something.
+    /// Sends a DELETE request.
     ///
     /// # Errors
-    /// When there is no answer within `time`, or it is a refusal.
+    /// Fails if there is no response within `time`, or the engine returns an error.
     pub fn delete(&self, path: &str, time: Duration) -> Result<Value, EngineError> {
         self.ask(Method::DELETE, path, None, time)
     }
 
-    /// Follows a stream of events until `event` breaks or the engine closes the connection. `event` gets None once the engine answers,
-    /// and again whenever nothing has come for 500 ms.
+    /// Passes each event of a stream to the callback `event`, until it returns `Break` or the engine closes the connection. The
+    /// callback gets `None` when the engine first responds, and after every 500 ms without an event.
     ///
     /// # Errors
-    /// When the engine does not begin the stream within a minute, or refuses, and when the stream cannot be read.
+    /// Fails if the engine returns an error or does not start the stream within a minute, or if the stream cannot be read.
     pub fn follow(
         &self,
         path: &str,
@@ -68,7 +68,7 @@ impl Engine {
             Events::begin(stream, path).await
         })?;
         let mut news = None;
-        // `event` may ask the engine by another runtime, so it is called while this one does not run.
+        // The callback may send requests, which start another runtime, so it must be called outside `block_on`.
         while event(news).is_continue() {
             news = match runtime.block_on(events.next(path))? {
                 ControlFlow::Continue(next) => next,
@@ -105,7 +105,7 @@ impl Engine {
     }
 }
 
-/// A small runtime: calls are few, and each waits for its answer.
+/// Creates a single-threaded runtime. That is enough, because requests are rare and each one blocks until its response.
 fn runtime(path: &str) -> Result<Runtime, EngineError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build();
     runtime.map_err(|error| broken(path, error))
@@ -115,7 +115,7 @@ fn read(path: &str, answer: &Response<Bytes>) -> Result<Value, EngineError> {
     if !answer.status().is_success() {
         return Err(refused(path, answer.status(), answer.body()));
     }
-    // As with status 204.
+    // Some responses have no body, such as those with status 204.
     if answer.body().is_empty() {
         return Ok(Value::Null);
     }

@@ -1,5 +1,6 @@
-//! A stream of events, one JSON object after the other. Each answer lasts for a moment only, and the next one begins where it
-//! ended: Docker 26 waits for 5 s for requests that it serves before it stops anything.
+//! Reads an engine's event stream, which is a sequence of JSON objects. Each request covers only a short interval, and the next
+//! one continues where it ended. This is because Docker 26, when it shuts down, waits up to 5 s for open requests before it
+//! stops anything.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -16,40 +17,41 @@ use tokio::time::timeout;
 
 use crate::request::{EngineError, broken, refused, request};
 
-/// How long the engine may take to begin: a daemon that starts takes connections long before it answers them.
+/// Timeout for the start of a response. A daemon that is starting accepts connections long before it responds.
 const BEGINNING: Duration = Duration::from_secs(60);
-/// How long an answer lasts at most, in seconds.
+/// Maximum time that one response stays open, in seconds.
 const SPAN: u64 = 2;
-/// How long an event is waited for.
+/// How long [`Events::next`] waits for an event.
 const QUIET: Duration = Duration::from_millis(500);
-/// The longest event, and the longest reason of a refusal, in bytes.
+/// Maximum size of an event or of an error response, in bytes.
 const MAX_EVENT: usize = 1 << 20;
 
-/// A stream that has begun.
+/// An open event stream.
 pub(crate) struct Events {
     body: Incoming,
-    /// When it ends, in seconds since 1970.
+    /// The time at which the current response ends, in seconds since the Unix epoch.
     until: u64,
-    /// Asks for the next answer. A new connection could have systemd start an engine that has stopped (systemd.socket(5)).
+    /// Sends the next request on the same connection. A new connection could make systemd restart an engine that has stopped
+    /// (systemd.socket(5)).
     sender: SendRequest<Full<Bytes>>,
-    /// The beginning of the next event.
+    /// The bytes of an event that has not arrived completely.
     unread: Vec<u8>,
-    /// Events that came together with the last one.
+    /// Events that have been parsed but not yet returned.
     ready: VecDeque<Value>,
 }
 
 impl Events {
-    /// Asks for events from now on, and waits for the beginning of the answer.
+    /// Requests the events from now on, and waits for the response to start.
     pub(crate) async fn begin(stream: UnixStream, path: &str) -> Result<Events, EngineError> {
         let connected = http1::handshake(TokioIo::new(stream)).await;
         let (mut sender, connection) = connected.map_err(|error| broken(path, error))?;
-        // Its errors are those of the body.
+        // Connection errors are reported when the body is read, so the task's result can be ignored.
         tokio::spawn(connection);
         let (body, until) = ask(&mut sender, path, None).await?;
         Ok(Events { body, until, sender, unread: Vec::new(), ready: VecDeque::new() })
     }
 
-    /// Waits for the next event; None if none comes. Breaks when the engine has closed the connection.
+    /// Waits for the next event. Returns `Continue(None)` on timeout, and `Break` if the engine has closed the connection.
     pub(crate) async fn next(&mut self, path: &str) -> Result<ControlFlow<(), Option<Value>>, EngineError> {
         while self.ready.is_empty() {
             let Ok(frame) = timeout(QUIET, self.body.frame()).await else {
@@ -60,7 +62,7 @@ impl Events {
                     return Ok(ControlFlow::Break(()));
                 }
                 (self.body, self.until) = match ask(&mut self.sender, path, Some(self.until)).await {
-                    // It was closed just now.
+                    // The engine closed the connection after the check above.
                     Err(EngineError::Broken { .. }) => return Ok(ControlFlow::Break(())),
                     next => next?,
                 };
@@ -77,7 +79,8 @@ impl Events {
     }
 }
 
-/// Asks for the events since a time, in seconds since 1970, or else from now on. Returns the answer, and when it will end.
+/// Requests the events since `since` (in seconds since the Unix epoch), or from now on. Returns the response body and the time
+/// at which it will end.
 #[expect(clippy::disallowed_methods, reason = "the API selects events by their timestamps")]
 async fn ask(
     sender: &mut SendRequest<Full<Bytes>>,
@@ -86,8 +89,8 @@ async fn ask(
 ) -> Result<(Incoming, u64), EngineError> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let until = now + SPAN;
-    // With an end and no beginning, Docker also sends all events that it remembers (moby, `daemon/events/events.go`). It refuses
-    // times in the wrong order, as when the clock was set back.
+    // Given `until` without `since`, Docker also sends all past events that it has stored (moby, `daemon/events/events.go`). It
+    // rejects a `since` later than `until`, which could happen if the clock was set back.
     let since = since.unwrap_or(now).min(now);
     let mark = if path.contains('?') { '&' } else { '?' };
     let request = request(Method::GET, &format!("{path}{mark}since={since}&until={until}"), None)?;
@@ -101,7 +104,7 @@ async fn ask(
     Err(refused(path, head.status, &reason.map(|body| body.to_bytes()).unwrap_or_default()))
 }
 
-/// Takes the values that have come whole, and leaves the beginning of the next one.
+/// Removes the complete JSON values from `bytes` and returns them. An incomplete value stays in `bytes`.
 fn take_values(bytes: &mut Vec<u8>) -> Result<Vec<Value>, serde_json::Error> {
     let mut stream = Deserializer::from_slice(bytes).into_iter();
     let mut values = Vec::new();

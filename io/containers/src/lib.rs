@@ -1,6 +1,6 @@
-//! Asks Docker and podman by their APIs, which are HTTP with JSON on a unix socket.
+//! A client for the Docker and podman APIs, which use HTTP and JSON over a Unix socket.
 //!
-//! Calls block: whoever asks has a thread for it.
+//! All calls block, so callers should make them from a dedicated thread.
 
 mod engine;
 mod events;

@@ -1,4 +1,4 @@
-//! Requests to an engine, and why it does not do what they ask.
+//! Builds requests to a container engine, and defines their errors.
 
 use std::path::PathBuf;
 
@@ -10,31 +10,31 @@ use serde_json::Value;
 use tartan_http::AnyError;
 use thiserror::Error;
 
-/// Why an engine did not do what it was asked.
+/// An error from a request to a container engine.
 #[derive(Debug, Error)]
 pub enum EngineError {
-    /// It does not run, or its socket is elsewhere.
+    /// The engine is not running, or uses a different socket.
     #[error("cannot connect to {}", socket.display())]
     Absent {
-        /// Where it was looked for.
+        /// The path of the socket that was tried.
         socket: PathBuf,
     },
-    /// It refuses.
+    /// The engine responded with an error status.
     #[error("request {path} failed: {status} {message}")]
     Refused {
-        /// What was asked for.
+        /// The request's path.
         path: String,
         /// The HTTP status.
         status: u16,
-        /// Its reason.
+        /// The engine's error message.
         message: String,
     },
-    /// The answer does not come, or cannot be read.
+    /// The response did not arrive, or could not be read.
     #[error("no valid response to request {path}")]
     Broken {
-        /// What was asked for.
+        /// The request's path.
         path: String,
-        /// What happened instead.
+        /// The underlying error.
         #[source]
         source: AnyError,
     },
@@ -46,7 +46,7 @@ pub(crate) fn request(
     body: Option<&Value>,
 ) -> Result<Request<Full<Bytes>>, EngineError> {
     let body = body.map(Value::to_string).unwrap_or_default();
-    // Neither looks at the host's name, but HTTP demands one.
+    // Docker and podman ignore the Host header, but HTTP requires it.
     let request = Request::builder().method(method).uri(path).header(HOST, "localhost");
     let request = request.header(CONTENT_TYPE, "application/json").body(Full::new(Bytes::from(body)));
     request.map_err(|error| broken(path, error))

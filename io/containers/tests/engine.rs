@@ -1,5 +1,5 @@
-//! An engine with prepared answers, and what is made of them.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test ends at what it did not expect")]
+//! Tests the client against a mock engine with canned responses.
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests panic on unexpected results")]
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::ops::ControlFlow;
@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 const TIME: Duration = Duration::from_secs(20);
 
-/// Serves each connection by `answer`, which gets the request's line and its body.
+/// Starts a mock engine that serves each connection by calling `answer` with the request line and the body.
 fn engine(answer: fn(&str, &str, UnixStream)) -> (Engine, TempDir) {
     let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("docker.sock");
@@ -66,7 +66,7 @@ fn answers_and_refusals_are_told_apart() {
 #[test]
 fn an_engine_that_is_not_there_or_hangs_is_not_waited_for() {
     let (engine, folder) = engine(|_, _, stream| {
-        // Keeps the connection for as long as the test runs.
+        // Keep the connection open until the test ends.
         std::mem::forget(stream);
     });
     let start = Instant::now();
@@ -85,7 +85,7 @@ fn events_come_one_by_one_and_the_follower_may_ask_meanwhile() {
             return reply(stream, "200 OK", "7");
         }
         stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n").unwrap();
-        // Two events and a half, then the rest of it.
+        // Send two and a half events, then the rest of the third.
         for part in ["{\"at\": 1}\n{\"at\": 2}\n{\"a", "t\": 3}\n"] {
             write!(stream, "{:x}\r\n{part}\r\n", part.len()).unwrap();
         }
@@ -108,10 +108,10 @@ fn events_come_one_by_one_and_the_follower_may_ask_meanwhile() {
     assert_eq!(calls, 1);
 }
 
-/// An engine that stops waits for answers that have not ended.
+/// Responses must be short-lived, because an engine that is shutting down waits for open responses.
 #[test]
 fn events_go_on_in_the_next_answer_on_the_same_connection() {
-    /// The time that a request begins with, and the one that it ends with.
+    /// Returns the `since` and `until` parameters of a request line as a JSON object.
     fn times(line: &str) -> String {
         let (_, times) = line.trim_end().trim_end_matches(" HTTP/1.1").split_once("&since=").unwrap();
         let (since, until) = times.split_once("&until=").unwrap();
@@ -131,8 +131,8 @@ fn events_go_on_in_the_next_answer_on_the_same_connection() {
     followed.unwrap();
     assert_eq!(seen.len(), 2, "{seen:?}");
     let [first, next] = [0, 1].map(|at| ["since", "until"].map(|key| seen[at][key].as_u64().unwrap()));
-    // Without a beginning all events of the past would come.
+    // Without `since`, the engine would send all past events.
     assert_eq!(first[1] - first[0], 2, "{seen:?}");
-    // The first answer ended before its time.
+    // The first response ended before its `until`, so the next request may start earlier than that, but not later.
     assert!(next[0] <= first[1], "{seen:?}");
 }

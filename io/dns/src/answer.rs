@@ -17,22 +17,22 @@ use crate::{Client, Directory, NotNow};
 
 /// The longest UDP reply to a client without EDNS (RFC 1035, section 4.2.1).
 const MAX_PLAIN: u16 = 512;
-/// The longest UDP reply of the server's own. It fits the minimum MTU of IPv6, so that no link fragments it.
+/// Maximum size of a UDP reply that the server builds itself. It fits the minimum IPv6 MTU, so no link fragments it.
 const MAX_EDNS: u16 = 1232;
-/// The zone `tartan.` as DNS encodes it.
+/// The zone `tartan.` in DNS wire format.
 const ENCODED_ZONE: &[u8] = b"\x06tartan\x00";
 /// How long a lookup in the directory may take.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a lookup may delay a query that is probably for the host's resolvers.
+/// Timeout for a directory lookup of a name that is probably external, so that relaying its query is not delayed long.
 const GUESS_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Answers queries.
+/// Produces the reply to each query, from the directory or from an upstream resolver.
 pub(crate) struct Answers {
     upstreams: watch::Receiver<Arc<[Upstream]>>,
     directory: Arc<dyn Directory>,
 }
 
-/// A query from a client that is served.
+/// A parsed query from a client that the server replies to.
 pub(crate) struct Request {
     bytes: Vec<u8>,
     message: Message,
@@ -50,12 +50,12 @@ impl Answers {
     pub(crate) fn accept(&self, bytes: Vec<u8>, address: IpAddr, transport: Transport) -> Option<Request> {
         let client = Some(self.directory.client(address)).filter(|client| *client != Client::Ignored)?;
         let message = Message::from_vec(&bytes).ok()?;
-        // Two servers that reply to each other's replies would never stop.
+        // Ignore responses. Otherwise two servers could reply to each other forever.
         let is_query = message.metadata.message_type == MessageType::Query;
         is_query.then_some(Request { bytes, message, address, client, transport })
     }
 
-    /// Returns the server's own reply, or `None` if the query is to be relayed.
+    /// Returns a reply from the directory or an error reply, or `None` if the query must be relayed.
     pub(crate) async fn own_reply(&self, request: &Request) -> Option<Vec<u8>> {
         let failure = |code| Some(request.reply(code, false, Vec::new()));
         let query = match request.message.queries.as_slice() {
@@ -71,7 +71,7 @@ impl Answers {
         };
         match found {
             Found::Records(mut records) => {
-                // Many clients use only the first address. The random ID of the query chooses which one that is.
+                // Many clients use only the first address, so rotate the records by the query's random ID to spread the load.
                 let first = usize::from(request.message.metadata.id) % records.len().max(1);
                 records.rotate_left(first);
                 Some(request.reply(ResponseCode::NoError, true, records))
@@ -81,7 +81,7 @@ impl Answers {
             Found::Unknown => failure(ResponseCode::ServFail),
             Found::Declined => failure(ResponseCode::Refused),
             Found::Elsewhere if request.client == Client::InternalMember => failure(ResponseCode::Refused),
-            // The kernel would redirect the relayed query back to this server, again and again.
+            // Do not relay this query: the kernel would redirect it back to this server in an endless loop.
             Found::Elsewhere if request.mentions_zone() => failure(ResponseCode::Refused),
             Found::Elsewhere => None,
         }
@@ -92,12 +92,13 @@ impl Answers {
         let limit = if lookup.is_guess() { GUESS_TIMEOUT } else { LOOKUP_TIMEOUT };
         let mut task = spawn_blocking(move || lookup.find(&*directory, client));
         let found = timeout(limit, &mut task).await;
-        // A lookup that has not begun must not stay in the queue.
+        // After a timeout, remove the lookup from the queue if it has not started yet.
         task.abort();
         found.ok().and_then(Result::ok).unwrap_or(Err(NotNow)).unwrap_or(fallback)
     }
 
-    /// Returns the reply of the first resolver that has one.
+    /// Relays the query to each resolver in turn, and returns the first reply that is not a failure. Returns a failure reply if
+    /// there is none.
     pub(crate) async fn relay(&self, request: &Request) -> Vec<u8> {
         let upstreams =
             preceded_by(&self.directory.resolvers(request.address), self.upstreams.borrow().clone());
@@ -115,7 +116,7 @@ impl Answers {
 }
 
 impl Request {
-    /// Returns true if any bytes of the query look like the end of a name in the zone.
+    /// Returns true if the encoded zone name occurs anywhere in the query's bytes.
     fn mentions_zone(&self) -> bool {
         self.bytes.windows(ENCODED_ZONE.len()).any(|bytes| bytes == ENCODED_ZONE)
     }

@@ -1,5 +1,5 @@
-//! A DNS server for containers. It answers for containers' names and addresses from a [`Directory`], and relays all other queries
-//! to the host's resolvers.
+//! A DNS server for containers. It resolves container names and addresses from a [`Directory`], and relays all other queries to
+//! the host's resolvers.
 //!
 //! Relayed messages are not rewritten or cached (RFC 5625), so DNSSEC records and flags reach the client as the resolver sent them.
 
@@ -30,20 +30,22 @@ use resolvers::Resolvers;
 use slots::Limit;
 use socket::Sockets;
 
-/// The file that names the host's resolvers.
+/// The file that lists the host's resolvers.
 const RESOLV_CONF: &str = "/etc/resolv.conf";
-/// The file that names those which systemd-resolved asks, if that is the host's only one (systemd-resolved(8)).
+/// The file that lists the upstream resolvers of systemd-resolved, for hosts whose only resolver is its local stub
+/// (systemd-resolved(8)).
 const RESOLVED_CONF: &str = "/run/systemd/resolve/resolv.conf";
 
-/// Threads on which a [`Directory`] may block. More questions wait for them.
+/// Maximum number of threads for blocking [`Directory`] lookups. Further queries wait for a free thread.
 const BLOCKING: usize = 16;
 
 /// The kind of a client, which decides what it may look up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Client {
-    /// A container of Tartan's. It may omit the zone from the names of other containers.
+    /// A container in a Tartan network. It may omit the zone from the names of other containers.
     Member,
-    /// A container that is only in internal networks of Tartan's. It resolves containers as a member does, but nothing else.
+    /// A container that is only in internal Tartan networks. It can resolve container names like a `Member`, but no other
+    /// names.
     InternalMember,
     /// The host, or a container of another network.
     Guest,
@@ -54,11 +56,11 @@ pub enum Client {
 /// The result of a reverse lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Owner {
-    /// The address is not in a range of containers, so the host's resolvers are responsible.
+    /// The address is outside the container address ranges, so the query goes to the host's resolvers.
     Outside,
-    /// The address is in a range of containers, but none has it.
+    /// The address is in a container address range, but no container has it.
     Nobody,
-    /// The container of this name, without the zone, has the address.
+    /// The name, without the zone, of the container that has the address.
     Container(String),
 }
 
@@ -70,52 +72,51 @@ pub enum Health {
     Ignored,
 }
 
-/// Knows the names and addresses of containers.
+/// The source of container names and addresses for the DNS server.
 pub trait Directory: Send + Sync + 'static {
     /// Classifies a client. Must not block.
     fn client(&self, address: IpAddr) -> Client;
 
-    /// Returns the resolvers that were chosen for a client. The host's resolvers are asked if they all fail. Must not block.
+    /// Returns the resolvers that are configured for a client. The host's resolvers are queried if these all fail. Must not
+    /// block.
     fn resolvers(&self, _client: IpAddr) -> Vec<IpAddr> {
         Vec::new()
     }
 
-    /// Returns the addresses at which a client reaches the containers of a name, which is given without the zone. The list is empty
-    /// if there are none. May block for a second.
+    /// Returns the addresses at which `client` can reach the containers called `name`, or an empty list if there are none.
+    /// `name` does not include the zone. May block for up to a second.
     ///
     /// # Errors
-    /// Fails if the answer is not known now.
+    /// Returns [`NotNow`] if the answer is temporarily unknown.
     fn addresses(&self, name: &str, client: IpAddr, health: Health) -> Result<Vec<IpAddr>, NotNow>;
 
     /// Returns the container that has an address. May block for a second.
     ///
     /// # Errors
-    /// Fails if the answer is not known now.
+    /// Returns [`NotNow`] if the answer is temporarily unknown.
     fn owner(&self, address: IpAddr, client: IpAddr) -> Result<Owner, NotNow>;
 }
 
-/// It is not known now whether a name exists (SERVFAIL).
+/// The error when the directory is temporarily unable to answer a lookup (SERVFAIL).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NotNow;
 
-/// Why there is no server.
+/// An error from starting the DNS server.
 #[derive(Debug, Error)]
 pub enum NamesError {
     /// A socket cannot be bound to the address.
     #[error("cannot listen on {address}")]
     Bind {
-        /// The address.
         address: IpAddr,
-        /// Why not.
         #[source]
         source: io::Error,
     },
-    /// There is no thread or no runtime.
+    /// The server's thread or runtime cannot be created.
     #[error("cannot start the DNS server thread")]
     Start(#[source] io::Error),
 }
 
-/// A server; it ends when this is dropped.
+/// A running DNS server. Dropping it stops the server.
 #[derive(Debug)]
 pub struct NameServer {
     stop: Option<oneshot::Sender<()>>,
@@ -126,7 +127,7 @@ pub struct NameServer {
 /// The ports that the kernel has chosen for the server's sockets on one address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ports {
-    /// The address.
+    /// The address that the server listens on.
     pub address: IpAddr,
     /// The port of the UDP socket.
     pub udp: u16,
@@ -134,18 +135,18 @@ pub struct Ports {
     pub tcp: u16,
 }
 
-/// Where things are, and how much is done at once.
+/// The server's resolver settings and concurrency limits.
 struct Settings {
     /// The port of the host's resolvers.
     port: u16,
-    /// The file that names the host's resolvers.
+    /// The file that lists the host's resolvers.
     resolv_conf: PathBuf,
-    /// How often that is read again.
+    /// The interval at which `resolv_conf` is checked for changes.
     look: Duration,
-    /// Questions by UDP that an address answers at once; more are dropped, and clients repeat them. Questions for containers
-    /// and forwarded ones each have this limit, so a silent resolver does not affect the names of containers.
+    /// Limit on concurrent UDP queries per listening address. Further queries are dropped, and clients retry them. Local
+    /// lookups and relayed queries each have this limit, so an unresponsive resolver does not block lookups of container names.
     questions: Limit,
-    /// Connections that it has at once; more are closed.
+    /// Limit on concurrent TCP connections per listening address. Further connections are closed.
     connections: Limit,
 }
 
@@ -161,13 +162,14 @@ impl Default for Settings {
     }
 }
 
-/// Returns the resolvers that this host asks over the network.
+/// Returns the host's resolvers, except those on loopback addresses.
 pub fn host_resolvers() -> Vec<IpAddr> {
     resolvers::named_in(&[RESOLV_CONF, RESOLVED_CONF].map(Path::new))
 }
 
 impl NameServer {
-    /// Listens on free UDP and TCP ports of these addresses. The caller directs port 53 to [`NameServer::ports`].
+    /// Starts the server on free UDP and TCP ports of these addresses. The caller must redirect port 53 to
+    /// [`NameServer::ports`].
     ///
     /// # Errors
     /// Fails if an address is not on this host.
@@ -210,12 +212,12 @@ impl NameServer {
                     sockets.serve(&settings, &answers);
                 }
                 tokio::spawn(resolvers.follow(sender));
-                // Also when the other end is dropped.
+                // This also completes when the sender is dropped.
                 let _: Result<(), _> = stopped.await;
             });
             runtime.shutdown_background();
         };
-        // hickory logs odd questions, by which a container could fill the disk.
+        // Disable logging in this thread. hickory logs malformed queries, so a container could otherwise fill the disk.
         let run = move || with_default(&Dispatch::none(), run);
         let thread = thread::Builder::new().name("names".into()).spawn(run).map_err(NamesError::Start)?;
         Ok(NameServer { stop: Some(stop), thread: Some(thread), ports })

@@ -23,7 +23,7 @@ pub(crate) enum Transport {
     Tcp,
 }
 
-/// Sends a query, given as bytes and parsed, and returns the reply.
+/// Sends a query to a resolver and returns the reply. `bytes` is the raw query, and `query` is its parsed form.
 pub(crate) async fn exchange(
     upstream: &Upstream,
     bytes: &[u8],
@@ -43,7 +43,7 @@ pub(crate) async fn exchange(
     timeout(upstream.timeout, exchange).await?
 }
 
-/// Returns false if a reply only says that this resolver has failed, so that the next one should be asked.
+/// Returns true if the reply can be passed to the client, and false if the resolver failed and the next one should be tried.
 pub(crate) fn is_final(reply: &[u8]) -> bool {
     use ResponseCode::{FormErr, NotImp, Refused, ServFail};
     !matches!(code_of(reply), None | Some(FormErr | NotImp | Refused | ServFail))
@@ -53,8 +53,8 @@ fn code_of(reply: &[u8]) -> Option<ResponseCode> {
     Some(Header::read(&mut BinDecoder::new(reply)).ok()?.metadata.response_code)
 }
 
-/// Sends a message under a random ID, and returns the reply under the client's ID. With the random source port, that makes replies
-/// hard to forge even if the client's IDs are predictable (RFC 5452).
+/// Sends a message with a random ID, and returns the reply with the client's ID restored. Together with the random source port,
+/// this makes replies hard to forge even if the client's IDs are predictable (RFC 5452).
 async fn send(
     server: SocketAddr,
     mut bytes: Vec<u8>,
@@ -101,7 +101,7 @@ async fn over_udp(server: SocketAddr, query: &[u8], is_reply: impl Fn(&[u8]) -> 
     }
 }
 
-/// Returns true if a message is the reply to a query. Only a failure may omit the question.
+/// Returns true if `reply` is the response to the query with this ID and question. Only a failure reply may omit the question.
 fn replies_to(reply: &[u8], id: u16, question: Option<&Query>) -> bool {
     let mut decoder = BinDecoder::new(reply);
     let Ok(header) = Header::read(&mut decoder) else { return false };
@@ -118,7 +118,7 @@ fn set_id(message: &mut [u8], id: u16) {
     }
 }
 
-/// Reads a message from a TCP stream, on which its length precedes it (RFC 1035, section 4.2.2).
+/// Reads a length-prefixed message from a TCP stream (RFC 1035, section 4.2.2).
 pub(crate) async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     let mut message = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut message).await?;

@@ -1,4 +1,4 @@
-//! The host's resolvers, as `resolv.conf` names them.
+//! Reads the host's resolvers from `resolv.conf`.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -13,17 +13,17 @@ use crate::Settings;
 
 /// How long clients wait for an answer (resolv.conf(5), `timeout`).
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The shortest time that one resolver may take: glibc reads `timeout:0` as this, too (resolv/res_send.c).
+/// Minimum timeout for one resolver. glibc also treats `timeout:0` as 1 s (resolv/res_send.c).
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The resolvers that these files name, but those on loopback.
+/// Returns the resolvers listed in these files, except those on loopback addresses.
 pub(crate) fn named_in(files: &[&Path]) -> Vec<IpAddr> {
     let texts = files.iter().filter_map(|file| fs::read(file).ok());
     let named = texts.flat_map(|text| servers(&text)).map(|(address, _)| address);
     named.filter(|address| !address.is_loopback()).collect()
 }
 
-/// Returns the address of each resolver, and the link that follows a link-local one after a `%`.
+/// Parses the `nameserver` lines. Returns each address, with the interface that follows `%` in a link-local address.
 fn servers(text: &[u8]) -> Vec<(IpAddr, Option<String>)> {
     let server = |line: &str| -> Option<(IpAddr, Option<String>)> {
         let mut words = line.split([';', '#']).next()?.split_whitespace();
@@ -37,7 +37,7 @@ fn servers(text: &[u8]) -> Vec<(IpAddr, Option<String>)> {
     String::from_utf8_lossy(text).lines().filter_map(server).collect()
 }
 
-/// Returns the time of `options timeout:N`, if the file has that option.
+/// Returns the value of `options timeout:N`, if the file has that option.
 fn configured_timeout(text: &[u8]) -> Option<Duration> {
     let text = String::from_utf8_lossy(text);
     let options =
@@ -48,30 +48,31 @@ fn configured_timeout(text: &[u8]) -> Option<Duration> {
         .map(Duration::from_secs)
 }
 
-/// One resolver.
+/// An upstream resolver that queries are relayed to.
 #[derive(Clone)]
 pub(crate) struct Upstream {
     address: SocketAddr,
-    /// The link of a link-local address: a name, or a number as systemd-resolved writes it.
+    /// The interface of a link-local address, as a name or as an index (which systemd-resolved writes).
     link: Option<String>,
-    /// How long the resolver may take.
+    /// How long to wait for this resolver's reply.
     pub(crate) timeout: Duration,
 }
 
 impl Upstream {
-    /// Returns the socket address. The link's index is read each time, because a recreated link has another one.
+    /// Returns the socket address. The interface index is looked up each time, because it changes if the interface is
+    /// recreated.
     pub(crate) fn address(&self) -> SocketAddr {
         let mut address = self.address;
         if let (SocketAddr::V6(address), Some(link)) = (&mut address, &self.link) {
             let index = if_nametoindex(link.as_str()).ok().or_else(|| link.parse().ok());
-            // Without an index the kernel refuses to connect to a link-local address, and the next resolver is asked.
+            // Without an index, the kernel refuses to connect to a link-local address, and the next resolver is tried.
             address.set_scope_id(index.unwrap_or_default());
         }
         address
     }
 }
 
-/// Returns the resolvers that were chosen for a client, and then the host's.
+/// Returns the resolvers that are configured for a client (`chosen`), followed by the host's resolvers.
 pub(crate) fn preceded_by(chosen: &[IpAddr], host: Arc<[Upstream]>) -> Arc<[Upstream]> {
     if chosen.is_empty() {
         return host;
@@ -86,7 +87,7 @@ pub(crate) fn preceded_by(chosen: &[IpAddr], host: Arc<[Upstream]>) -> Arc<[Upst
     chosen.iter().enumerate().map(upstream).chain(others).collect()
 }
 
-/// Follows the host's `resolv.conf`.
+/// Watches the host's `resolv.conf` for changes.
 pub(crate) struct Resolvers {
     resolv_conf: PathBuf,
     look: Duration,
@@ -104,12 +105,12 @@ impl Resolvers {
         Resolvers { resolv_conf: resolv_conf.clone(), look: *look, port: *port, own, text }
     }
 
-    /// Sends the resolvers again whenever the file has changed.
+    /// Polls the file, and sends the new list of resolvers whenever it changes.
     pub(crate) async fn follow(mut self, upstreams: watch::Sender<Arc<[Upstream]>>) {
         loop {
             tokio::time::sleep(self.look).await;
             let text = fs::read(&self.resolv_conf).unwrap_or_default();
-            // An empty file is about to be written.
+            // Ignore an empty file, because it is probably being rewritten.
             if !text.is_empty() && text != self.text {
                 self.text = text;
                 upstreams.send_replace(self.upstreams());
@@ -117,7 +118,8 @@ impl Resolvers {
         }
     }
 
-    /// Returns the resolvers in the order in which the host itself asks them: the first may know names that the others deny.
+    /// Returns the resolvers in the order in which the host queries them. The order matters, because the first may know names
+    /// that the others report as nonexistent.
     pub(crate) fn upstreams(&self) -> Arc<[Upstream]> {
         let mut named = servers(&self.text);
         if named.is_empty() {
@@ -136,8 +138,8 @@ impl Resolvers {
     }
 }
 
-/// Returns how long the resolver at a place may take, so that each gets its turn while the client waits. The first has half of that
-/// time: it may be slow, and the only one that knows a name.
+/// Returns the timeout for the resolver at index `place`, so that all `count` resolvers can be tried before the client times
+/// out. The first gets half of the total time, because it may be slow and yet the only one that knows a name.
 fn share(place: usize, count: usize) -> Duration {
     let others = u32::try_from(count.saturating_sub(1)).unwrap_or(u32::MAX);
     match (place, others) {

@@ -1,17 +1,17 @@
-//! Shares a limit among clients, so that no container can take all of it.
+//! A concurrency limit that is shared among clients, so that one container cannot use all of it.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// How many questions, or connections, are served at once.
+/// Maximum number of concurrent queries or connections, in total and per client.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Limit {
     pub(crate) total: usize,
     pub(crate) per_client: usize,
 }
 
-/// The slots that clients hold.
+/// Tracks how many slots (concurrent queries or connections) each client holds.
 #[derive(Clone)]
 pub(crate) struct Slots {
     limit: Limit,
@@ -24,7 +24,7 @@ struct Held {
     by_client: HashMap<IpAddr, usize>,
 }
 
-/// One slot, which is free again when this is dropped.
+/// A slot that a client holds. Dropping it frees the slot.
 pub(crate) struct Slot {
     slots: Slots,
     client: IpAddr,
@@ -35,7 +35,8 @@ impl Slots {
         Slots { limit, held: Arc::default() }
     }
 
-    /// Takes a slot. The last quarter is kept for clients that hold fewer than four, so a few busy ones cannot shut others out.
+    /// Takes a slot, or returns `None` if a limit is reached. The last quarter of the slots is reserved for clients that hold
+    /// fewer than four, so that a few busy clients cannot starve the others.
     pub(crate) fn take(&self, client: IpAddr) -> Option<Slot> {
         let (Limit { total, per_client }, mut held) = (self.limit, self.lock());
         let own = held.by_client.get(&client).copied().unwrap_or(0);

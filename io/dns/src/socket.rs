@@ -1,4 +1,4 @@
-//! Sockets that limit what is served at once, as every container can send questions.
+//! The server's UDP and TCP sockets. They limit concurrent work, because any container can send queries.
 
 use std::io;
 use std::net::{self, IpAddr};
@@ -13,14 +13,14 @@ use crate::relay::{Transport, read_message, write_message};
 use crate::slots::{Limit, Slots};
 use crate::{Ports, Settings};
 
-/// The longest question by UDP. Real ones have a few hundred bytes at most.
+/// Maximum size of a UDP query in bytes. Real queries have a few hundred bytes at most.
 const MAX_DATAGRAM: usize = 4096;
-/// How long a connection may last, so that no client keeps others out.
+/// Maximum lifetime of a TCP connection, so that a client cannot hold a slot indefinitely.
 const CONNECTION_TIME: Duration = Duration::from_secs(10);
-/// How long to wait after the kernel has refused something.
+/// Delay before retrying after a failed receive or accept.
 const REST: Duration = Duration::from_millis(100);
 
-/// The sockets of one address.
+/// The UDP and TCP sockets of one listening address.
 pub(crate) struct Sockets {
     datagrams: UdpSocket,
     connections: TcpListener,
@@ -28,7 +28,7 @@ pub(crate) struct Sockets {
 }
 
 impl Sockets {
-    /// Binds them. This needs the context of a runtime.
+    /// Binds both sockets to free ports. Must be called within a Tokio runtime context.
     pub(crate) fn bind(address: IpAddr) -> io::Result<Sockets> {
         let datagrams = net::UdpSocket::bind((address, 0))?;
         let connections = net::TcpListener::bind((address, 0))?;
@@ -49,7 +49,7 @@ impl Sockets {
         self.ports
     }
 
-    /// Answers what comes, as long as the runtime lives.
+    /// Spawns tasks that answer queries until the runtime shuts down.
     pub(crate) fn serve(self, settings: &Settings, answers: &Arc<Answers>) {
         tokio::spawn(take_datagrams(self.datagrams, settings.questions, answers.clone()));
         tokio::spawn(take_connections(self.connections, settings.connections, answers.clone()));
@@ -79,7 +79,7 @@ async fn take_datagrams(socket: UdpSocket, limit: Limit, answers: Arc<Answers>) 
                     answers.relay(&request).await
                 }
             };
-            // A client that is gone needs no reply.
+            // Ignore errors: a client that is gone needs no reply.
             let _ = socket.send_to(&reply, client).await;
         });
     }
@@ -95,14 +95,14 @@ async fn take_connections(listener: TcpListener, limit: Limit, answers: Arc<Answ
         let Some(slot) = slots.take(client.ip()) else { continue };
         let answers = answers.clone();
         tokio::spawn(async move {
-            // However it ends, the client asks again if it wants more.
+            // Ignore errors and timeouts. The client reconnects if it has more queries.
             let _ = timeout(CONNECTION_TIME, converse(stream, client.ip(), &answers)).await;
             drop(slot);
         });
     }
 }
 
-/// Answers one query after the other.
+/// Answers the queries on a TCP connection, one at a time.
 async fn converse(mut stream: TcpStream, client: IpAddr, answers: &Answers) -> io::Result<()> {
     while let Some(request) = answers.accept(read_message(&mut stream).await?, client, Transport::Tcp) {
         let reply = match answers.own_reply(&request).await {

@@ -1,4 +1,4 @@
-//! The server on loopback, with a resolver of the test's own behind it.
+//! Tests the DNS server on loopback addresses, with mock upstream resolvers.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
@@ -18,15 +18,16 @@ use tempfile::TempDir;
 use super::*;
 
 const OWN: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 53, 1));
-/// The addresses of the test's resolvers.
+/// The addresses of the mock resolvers.
 const RESOLVERS: [&str; 2] = ["127.0.53.2", "127.0.53.3"];
 /// The addresses of clients in Tartan networks. Any other client is a guest.
 const MEMBER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 53, 10));
 const INTERNAL: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 53, 11));
-/// How long anything may take.
+/// Timeout for every wait in these tests.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Knows three containers and the client, and holds questions for `slow` until it is opened.
+/// A mock directory with three containers. The name `client` resolves to the client's address, and lookups of `slow` block
+/// until `open` is called.
 #[derive(Default)]
 struct Containers {
     is_open: Mutex<bool>,
@@ -72,7 +73,7 @@ impl Directory for Containers {
     }
 }
 
-/// A server, and a free port for its resolvers.
+/// A running server, and a free port for its mock resolvers.
 struct Fixture {
     port: u16,
     own: Ports,
@@ -167,7 +168,8 @@ fn addresses(message: &Message) -> Vec<String> {
     message.answers.iter().map(|record| record.data.to_string()).collect()
 }
 
-/// Starts a resolver that turns each query into a reply and edits that. It runs as long as the test.
+/// Starts a mock resolver that turns each query into a response, applies `edit` to it, and sends it. It runs until the tests
+/// end.
 fn resolve_by(at: &str, port: u16, edit: impl Fn(&mut Message) + Send + 'static) {
     let socket = UdpSocket::bind((at, port)).unwrap();
     thread::spawn(move || {
@@ -185,7 +187,7 @@ fn add_answer(message: &mut Message, data: RData) {
     message.add_answer(Record::from_rdata(name, 60, data));
 }
 
-/// Starts a resolver that has one address for every name.
+/// Starts a mock resolver that resolves every name to `answer`.
 fn resolve(at: &str, port: u16, answer: Ipv4Addr) {
     resolve_by(at, port, move |message| add_answer(message, answer.into()));
 }
@@ -290,7 +292,7 @@ fn containers_have_their_names_in_both_families() {
     assert_eq!(addresses(&server.ask("web.tartan.", RecordType::A)), ["10.244.1.2"]);
     assert_eq!(addresses(&server.ask("WEB.Tartan.", RecordType::AAAA)), ["fd00::2"]);
     assert_eq!(addresses(&server.ask("client.tartan.", RecordType::A)), ["127.0.0.1"]);
-    // A name without such a record is another thing than no name (RFC 2308).
+    // A name without records of the queried type (NODATA) differs from a name that does not exist (NXDOMAIN). See RFC 2308.
     for (name, kind, code) in [
         ("crowd.tartan.", RecordType::AAAA, ResponseCode::NoError),
         ("tartan.", RecordType::A, ResponseCode::NoError),
@@ -316,7 +318,7 @@ fn other_names_are_those_of_the_hosts_resolver_also_of_a_new_one() {
         assert!(start.elapsed() < PATIENCE);
         thread::sleep(Duration::from_millis(5));
     }
-    // Otherwise its questions would come back to it.
+    // The server must not use itself as a resolver, or its queries would loop.
     write_resolver(server.folder.path(), &OWN.to_string());
     while server.ask("example.com.", RecordType::A).metadata.response_code != ResponseCode::Refused {
         assert!(start.elapsed() < PATIENCE);
@@ -343,10 +345,11 @@ fn a_timeout_of_zero_leaves_time_for_an_answer() {
 #[test]
 fn a_link_local_resolver_is_asked_on_its_own_link() {
     if !geteuid().is_root() {
-        eprintln!("SKIPPED: only root makes network namespaces");
+        eprintln!("SKIPPED: creating network namespaces requires root");
         return;
     }
-    // Two resolvers have the same address. The namespace is that of the new thread and of all that it starts.
+    // Two resolvers have the same address on different links. The new namespace applies only to the new thread, and to the
+    // threads and processes that it starts.
     let links = "ip link set lo up
         for link in eth0.5 eth1; do
             ip link add $link type veth peer name peer-$link
@@ -400,7 +403,7 @@ fn no_more_is_taken_at_once_than_there_is_room_for() {
     let slow = [server.send("slow.tartan.", RecordType::A), server.send("slow.tartan.", RecordType::A)];
     let dropped = server.send("web.tartan.", RecordType::A);
     dropped.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
-    assert!(dropped.recv(&mut [0; 512]).is_err(), "a third question is answered");
+    assert!(dropped.recv(&mut [0; 512]).is_err(), "a third concurrent query was answered");
     server.containers.open();
     slow.iter().for_each(|client| assert_eq!(addresses(&receive(client)), ["10.244.1.3"]));
 }
@@ -415,7 +418,7 @@ fn what_is_no_question_gets_no_answer() {
     for message in [answer.to_vec().unwrap(), vec![0; 3], vec![0xff; 600]] {
         client.send_to(&message, to).unwrap();
     }
-    // While the server looks at two of these it drops more, and clients repeat what has no answer.
+    // The server drops queries while it is handling two from this client, so retry as a real client would.
     let begin = Instant::now();
     let mut buffer = [0; 4096];
     let length = loop {

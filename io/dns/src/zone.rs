@@ -1,4 +1,4 @@
-//! The names that the server answers for itself: those of containers, and the reverse names of their addresses.
+//! Looks up the names that the server is authoritative for: container names, and the reverse names of container addresses.
 
 use std::net::IpAddr;
 
@@ -8,10 +8,10 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 
 use crate::{Directory, Health, NotNow, Owner};
 
-/// The zone of containers, as the end of a fully qualified name.
+/// The zone of container names, as the suffix of a fully qualified name.
 const ZONE: &str = ".tartan.";
-/// The subzones in which a name always means the containers of all hosts. Docker answers for `NAME.NETWORK` itself, with only its
-/// own host's containers, and its network has the name of the zone.
+/// Subzones in which a name always resolves to the containers of all hosts. They are needed because Docker answers
+/// `NAME.NETWORK` itself, with only local containers, and the Docker network has the same name as the zone.
 const SUBZONES: [(&str, Health); 2] = [("all", Health::Ignored), ("healthy", Health::Preferred)];
 /// The zone of podman's own networks.
 const PODMAN: &str = ".dns.podman.";
@@ -29,7 +29,7 @@ enum Subject {
     Apex,
     /// A name in the zone, without the zone.
     InZone(String),
-    /// Another name. It may be that of a container, or belong to the host's resolvers.
+    /// A name without the zone suffix. It may be a container's name, or an external name for the host's resolvers.
     Bare(String),
     /// The reverse name of an address.
     Address(IpAddr),
@@ -44,9 +44,9 @@ pub(crate) enum Found {
     NoName,
     /// The directory cannot answer now.
     Unknown,
-    /// The client is to ask its next server.
+    /// The query is refused, so that the client tries its next server.
     Declined,
-    /// The host's resolvers are responsible.
+    /// The query must be relayed to the host's resolvers.
     Elsewhere,
 }
 
@@ -68,12 +68,12 @@ impl Lookup {
         Some(Lookup { query: query.clone(), subject })
     }
 
-    /// Returns true if the name probably belongs to the host's resolvers.
+    /// Returns true if the name is probably external, because it contains a dot and lacks the zone suffix.
     pub(crate) fn is_guess(&self) -> bool {
         matches!(&self.subject, Subject::Bare(name) if name.contains('.'))
     }
 
-    /// Returns the result for the case that the directory cannot answer.
+    /// Returns the result to use if the directory cannot answer.
     pub(crate) fn fallback(&self) -> Found {
         match self.subject {
             Subject::Bare(_) | Subject::Address(_) => Found::Elsewhere,
@@ -81,7 +81,7 @@ impl Lookup {
         }
     }
 
-    /// Looks the name up. May block.
+    /// Looks up the name in the directory. May block.
     pub(crate) fn find(&self, directory: &dyn Directory, client: IpAddr) -> Result<Found, NotNow> {
         let or = |addresses: Vec<IpAddr>, otherwise: Found| match addresses.is_empty() {
             true => otherwise,
@@ -103,7 +103,7 @@ impl Lookup {
                 {
                     addresses = directory.addresses(name, client, health)?;
                 }
-                // "No such name" would also deny all names below the subzone (RFC 8020).
+                // NXDOMAIN for a subzone would mean that no names exist below it (RFC 8020).
                 let is_subzone = subzone(name).is_some();
                 or(addresses, if is_subzone { Found::Records(Vec::new()) } else { Found::NoName })
             }

@@ -1,17 +1,17 @@
-//! Fault points: named places in the agent and the plugin where a test can have the process killed, to see what the
-//! next one makes of what is left.
+//! Fault points: named places in the agent and the CNI plugin where a test can kill the process, to check how the next process
+//! recovers.
 //!
-//! Only the environment of the process itself names a point (`TARTAN_FAULT_POINT=add-recorded`), and only when it
-//! starts; nothing that a request, a file or the store says can. Without it a point costs one comparison.
+//! A point can be selected only through the process's environment at startup (`TARTAN_FAULT_POINT=add-recorded`), never by a
+//! request, a file or the store. If none is selected, each point costs one comparison.
 
 use std::sync::LazyLock;
 
 use nix::sys::signal::{Signal, raise};
 
-/// The variable that names a point.
+/// The environment variable that selects a fault point.
 pub const VARIABLE: &str = "TARTAN_FAULT_POINT";
 
-/// The point of this process, if any.
+/// The fault point selected for this process, if any.
 static CHOSEN: LazyLock<Option<Point>> =
     LazyLock::new(|| std::env::var(VARIABLE).ok().and_then(|name| Point::from_name(&name)));
 
@@ -22,10 +22,10 @@ macro_rules! points {
         pub enum Point { $($(#[$doc])* $point,)* }
 
         impl Point {
-            /// All of them, in the order in which an ADD and then a DEL come by.
+            /// All fault points, in the order in which an ADD and then a DEL reach them.
             pub const ALL: &[Point] = &[$(Point::$point,)*];
 
-            /// Its name.
+            /// Returns the name that selects this point in [`VARIABLE`].
             pub const fn name(self) -> &'static str {
                 match self { $(Point::$point => $name,)* }
             }
@@ -34,43 +34,43 @@ macro_rules! points {
 }
 
 points! {
-    /// The plugin is about to ask the agent.
+    /// The plugin is about to send its request to the agent.
     PluginAsks = "plugin-asks",
-    /// The agent has taken an ADD; nothing of it is recorded.
+    /// The agent has received an ADD, but has recorded nothing yet.
     AddTaken = "add-taken",
-    /// The choices for an ADD are recorded; nothing of it is in the kernel.
+    /// The agent has recorded its choices for an ADD, but has not changed the kernel yet.
     AddRecorded = "add-recorded",
-    /// The node's side of an ADD is in the kernel.
+    /// The node side of an ADD is configured in the kernel.
     AddHost = "add-host",
-    /// The pod's side is, too.
+    /// Both the node side and the pod side of an ADD are configured in the kernel.
     AddInside = "add-inside",
-    /// An ADD is recorded as whole; it is not answered.
+    /// The ADD is recorded as complete, but the agent has not replied yet.
     AddKept = "add-kept",
-    /// The agent has taken a DEL, or a GC that takes an interface away.
+    /// The agent has received a DEL, or a GC that removes an interface.
     DelTaken = "del-taken",
-    /// The interface is shut; it is still recorded.
+    /// The interface is shut down, but its record still exists.
     DelShut = "del-shut",
-    /// The interface is recorded no more; the DEL is not answered.
+    /// The interface's record is deleted, but the agent has not replied to the DEL yet.
     DelReleased = "del-released",
-    /// The DEL is answered; links may still be there.
+    /// The agent has replied to the DEL, but the links may still exist.
     DelAnswered = "del-answered",
-    /// The plugin has the agent's answer; the runtime has not.
+    /// The plugin has received the agent's reply, but has not passed it to the runtime yet.
     PluginAnswered = "plugin-answered",
 }
 
 impl Point {
-    /// The point of this name.
+    /// Returns the fault point with this name.
     pub fn from_name(name: &str) -> Option<Point> {
         Point::ALL.iter().copied().find(|point| point.name() == name)
     }
 
-    /// The point that this process is to die at.
+    /// Returns the fault point at which this process will be killed, if any.
     pub fn chosen() -> Option<Point> {
         *CHOSEN
     }
 }
 
-/// Kills the process here if it was told to.
+/// Kills the process with SIGKILL if `point` is the selected fault point.
 pub fn reach(point: Point) {
     if *CHOSEN == Some(point) {
         // Cannot fail: the signal is valid, and a process may kill itself.

@@ -1,49 +1,49 @@
-//! Files that are replaced as a whole: whoever reads one finds the old text or the new one, also after a loss of power.
+//! Atomic file replacement. Readers see either the old content or the new content, even after a power loss.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
-/// Writes a file with these permissions, and makes its folder if there is none. Until it is complete, the text is in a file beside
-/// it, whose name ends in `.new`.
+/// Atomically writes a file with the permissions `mode`, and creates its directory if needed. The content is first written to a
+/// temporary file whose name is `path` plus `.new`.
 ///
 /// # Errors
-/// When the folder or the disk does not take it.
+/// Fails if the directory cannot be created, or the file cannot be written or renamed.
 pub fn replace(path: &Path, text: &[u8], mode: u32) -> io::Result<()> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     fs::create_dir_all(folder)?;
     let mut new = path.as_os_str().to_owned();
     new.push(".new");
     let new = PathBuf::from(new);
-    // What an interrupted call has left may have other permissions.
+    // Remove any temporary file left by an interrupted call, because it may have different permissions.
     match fs::remove_file(&new) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
         _ => {}
     }
     let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&new)?;
-    // The umask may have taken some of them away.
+    // The umask may have cleared some permission bits.
     file.set_permissions(Permissions::from_mode(mode))?;
     file.write_all(text)?;
     file.sync_all()?;
-    // The kernel runs no program that is open for writing (ETXTBSY).
+    // Close the file before renaming it, because the kernel cannot execute a file that is open for writing (ETXTBSY).
     drop(file);
     fs::rename(&new, path)?;
     File::open(folder)?.sync_all()
 }
 
-/// Writes a file that is not ours alone: where a link stands, the file behind it, and its owner and permissions stay. A new
-/// one is for everybody to read.
+/// Atomically writes a file that users or other programs also manage. Follows symbolic links, and keeps the file's owner and
+/// permissions. A new file is readable by everyone.
 ///
 /// # Errors
-/// As [`replace`], and when a link leads nowhere.
+/// Fails if [`replace`] fails, or if `path` is a dangling symbolic link.
 pub fn rewrite(path: &Path, text: &[u8]) -> io::Result<()> {
     match fs::symlink_metadata(path) {
         Ok(_) => {
             let path = path.canonicalize()?;
             let old = fs::metadata(&path)?;
             replace(&path, text, old.permissions().mode())?;
-            // Only root may give a file away.
+            // Only root may change a file's owner, so ignore a permission error.
             match chown(&path, Some(old.uid()), Some(old.gid())) {
                 Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
                 outcome => outcome,
@@ -81,7 +81,7 @@ mod tests {
         rewrite(&file, b"old").unwrap();
         assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o644);
         fs::set_permissions(&file, Permissions::from_mode(0o660)).unwrap();
-        // Without root the file stays in the user's own group.
+        // Without root this may fail, and the file then keeps the user's group.
         chown(&file, None, Some(4)).ok();
         let group = fs::metadata(&file).unwrap().gid();
         symlink("file", &link).unwrap();

@@ -1,4 +1,4 @@
-//! Short messages: each a datagram.
+//! Sends and receives short gossip messages, each in one UDP datagram.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -7,12 +7,12 @@ use std::os::fd::AsFd;
 use nix::poll::{PollFd, PollFlags};
 use socket2::{Domain, Protocol, Socket, Type};
 
-/// The longest datagram (RFC 768).
+/// Maximum size of a UDP datagram in bytes (RFC 768).
 const LONGEST: usize = 65_535;
-/// How many datagrams are read at a time: other descriptors have their turn then.
+/// Maximum number of datagrams read from a socket in one call, so that other file descriptors are not starved.
 const AT_ONCE: usize = 256;
 
-/// A socket for each family.
+/// The UDP sockets, one per address family.
 #[derive(Debug, Default)]
 pub(crate) struct Datagrams {
     sockets: Vec<UdpSocket>,
@@ -20,7 +20,7 @@ pub(crate) struct Datagrams {
 }
 
 impl Datagrams {
-    /// Listens at an address. A socket for IPv6 takes IPv6 only, so that both families can have the port.
+    /// Binds a socket to `address`. An IPv6 socket is IPv6-only, so that both families can use the same port.
     pub(crate) fn listen(&mut self, address: SocketAddr) -> io::Result<()> {
         let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
         socket.set_nonblocking(true)?;
@@ -45,7 +45,8 @@ impl Datagrams {
         fds.extend(self.sockets.iter().map(|socket| PollFd::new(socket.as_fd(), PollFlags::POLLIN)));
     }
 
-    /// Reads datagrams that wait. An error is one of an earlier datagram that did not get through (udp(7)), and leaves the others.
+    /// Reads pending datagrams. Errors are skipped, because they refer to an earlier datagram that was not delivered (udp(7))
+    /// and do not affect the queued ones.
     pub(crate) fn receive(&mut self) -> Vec<(SocketAddr, Vec<u8>)> {
         let mut received = Vec::new();
         for socket in &self.sockets {
@@ -62,12 +63,12 @@ impl Datagrams {
         received
     }
 
-    /// Sends a datagram; returns whether the kernel took it.
+    /// Sends a datagram. Returns true if the kernel accepted it.
     pub(crate) fn send(&self, to: SocketAddr, message: &[u8]) -> bool {
         let is_of_family =
             |socket: &&UdpSocket| socket.local_addr().is_ok_and(|own| own.is_ipv4() == to.is_ipv4());
         let Some(socket) = self.sockets.iter().find(is_of_family) else { return false };
-        // The first call reports what became of an earlier datagram (udp(7)).
+        // Retry once, because the first call may fail with the error of an earlier datagram (udp(7)).
         socket.send_to(message, to).or_else(|_| socket.send_to(message, to)).is_ok()
     }
 }

@@ -1,8 +1,8 @@
-//! Sockets for gossip: datagrams, and a TCP connection for each message that is too long for one.
+//! Sockets for gossip. Short messages are sent as UDP datagrams, and each longer message uses its own TCP connection.
 //!
-//! [`Sockets`] has no thread and no runtime. The caller polls all descriptors with one call, and then has
-//! [`Sockets::receive`] do what is due. Whoever opens connections without sending anything takes away neither memory nor the
-//! turn of others: the number of connections is limited, also from one address, and the oldest one makes room.
+//! [`Sockets`] has no thread or runtime. The caller polls all file descriptors, and then calls [`Sockets::receive`] to do the
+//! pending work. A client that opens idle connections cannot exhaust memory or block others: connections are limited in total
+//! and per address, and the oldest is closed to make room.
 
 mod datagrams;
 mod streams;
@@ -18,33 +18,34 @@ use thiserror::Error;
 use datagrams::Datagrams;
 use streams::Streams;
 
-/// The longest message that leaves as a datagram, in bytes. It passes every link that IPv6 passes, in two parts at most.
+/// Maximum size in bytes of a message that is sent as a datagram. It needs at most two fragments on any link that supports
+/// IPv6.
 pub const MAX_DATAGRAM: usize = 1280;
-/// The longest message in bytes. Longer ones are neither sent nor received.
+/// Maximum size of a message in bytes. Longer messages are neither sent nor received.
 pub const MAX_MESSAGE: usize = 64 << 10;
 
-/// A moment: the time since a fixed one before everything else.
+/// A point in time, as the duration since a fixed earlier starting point.
 pub type Moment = Duration;
 
-/// A random name for a message that waits to be collected.
+/// A random ID with which a peer fetches an offered message. See [`Sockets::offer`].
 pub type Token = [u8; 16];
 
-/// What went through the sockets since they were opened.
+/// Traffic counters since the sockets were opened.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// Messages that were sent, as far as this node knows.
+    /// Number of messages accepted for sending. They may not all have been delivered.
     pub sent: u64,
-    /// Their bytes.
+    /// Total size of the sent messages.
     pub sent_bytes: u64,
-    /// Messages that came in.
+    /// Number of messages received.
     pub received: u64,
-    /// Their bytes.
+    /// Total size of the received messages.
     pub received_bytes: u64,
-    /// Connections that were closed to make room for others.
+    /// Number of connections that were closed to make room for new ones.
     pub crowded_out: u64,
 }
 
-/// A port that cannot be listened at.
+/// The error when the gossip port cannot be bound.
 #[derive(Debug, Error)]
 #[error("cannot listen on {address} for gossip: {source}{}", hint(source))]
 pub struct ListenError {
@@ -64,7 +65,7 @@ fn hint(error: &io::Error) -> &'static str {
     }
 }
 
-/// All sockets of this node for gossip.
+/// The UDP and TCP sockets that this node uses for gossip.
 #[derive(Debug, Default)]
 pub struct Sockets {
     datagrams: Datagrams,
@@ -73,10 +74,10 @@ pub struct Sockets {
 }
 
 impl Sockets {
-    /// Listens at a port of all addresses. A machine may lack one of the two families.
+    /// Listens on `port` on all addresses. Succeeds even if the machine supports only one of IPv4 and IPv6.
     ///
     /// # Errors
-    /// When the port is taken.
+    /// Fails if the port is in use.
     pub fn open(port: u16) -> Result<Sockets, ListenError> {
         let any = [IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED)];
         let mut sockets = Sockets::default();
@@ -95,10 +96,10 @@ impl Sockets {
         }
     }
 
-    /// Listens at one address only.
+    /// Listens on a single address.
     ///
     /// # Errors
-    /// When its port is taken.
+    /// Fails if the port is in use.
     pub fn open_at(address: SocketAddr) -> Result<Sockets, ListenError> {
         let mut sockets = Sockets::default();
         sockets.listen(address)?;
@@ -108,31 +109,31 @@ impl Sockets {
     fn listen(&mut self, address: SocketAddr) -> Result<(), ListenError> {
         let refused = |source| ListenError { address, source };
         let listener = streams::listen(address).map_err(refused)?;
-        // Port 0 stands for any that is free: both have the same.
+        // With port 0 the kernel picks a free TCP port. Use the same port for UDP.
         let address = listener.local_addr().map_err(refused)?;
         self.datagrams.listen(address).map_err(refused)?;
         self.streams.add(listener);
         Ok(())
     }
 
-    /// The address that it listens at; of several the first.
+    /// Returns the listening address, or the first one if there are several.
     pub fn address(&self) -> Option<SocketAddr> {
         self.datagrams.address()
     }
 
-    /// Adds the descriptors that have to be polled.
+    /// Adds the file descriptors that the caller must poll to `fds`.
     pub fn register<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
         self.datagrams.register(fds);
         self.streams.register(fds);
     }
 
-    /// When [`Sockets::receive`] is due although no descriptor is ready.
+    /// Returns the time at which [`Sockets::receive`] must be called even if no file descriptor is ready.
     pub fn deadline(&self) -> Option<Moment> {
         self.streams.deadline()
     }
 
-    /// Takes in what has come, and goes on with what is to be sent. The port of a sender is that of its datagrams, or 0 if the
-    /// message came by a connection.
+    /// Returns the received messages with their senders, and continues pending sends. A sender's port is its UDP source port,
+    /// or 0 if the message arrived over TCP.
     pub fn receive(&mut self, now: Moment) -> Vec<(SocketAddr, Vec<u8>)> {
         let mut received = self.datagrams.receive();
         received.extend(self.streams.exchange(now));
@@ -141,8 +142,8 @@ impl Sockets {
         received
     }
 
-    /// Sends a message. It may be lost on its way; too long a one, or one of too many, is lost here. Returns whether it is on its
-    /// way.
+    /// Sends a message, without a guarantee of delivery. Returns false if the message is too long, too many are pending, or the
+    /// kernel refuses it.
     pub fn send(&mut self, to: SocketAddr, message: &[u8], now: Moment) -> bool {
         let is_sent = if message.len() <= MAX_DATAGRAM {
             self.datagrams.send(to, message)
@@ -156,7 +157,7 @@ impl Sockets {
         is_sent
     }
 
-    /// Keeps a message for a few seconds, until a node that cannot accept connections collects it with [`Sockets::fetch`].
+    /// Stores a message for a few seconds, so that a node that cannot accept connections can fetch it with [`Sockets::fetch`].
     pub fn offer(&mut self, token: Token, message: Vec<u8>, now: Moment) {
         let length = message.len();
         if length <= MAX_MESSAGE && self.streams.offer(token, message, now) {
@@ -165,12 +166,12 @@ impl Sockets {
         }
     }
 
-    /// Collects a message that another node offers. [`Sockets::receive`] returns it, unless it is lost.
+    /// Starts fetching a message that another node offers. [`Sockets::receive`] returns it later, unless it is lost.
     pub fn fetch(&mut self, from: SocketAddr, token: &Token, now: Moment) {
         self.streams.fetch(from, token, now);
     }
 
-    /// What went through.
+    /// Returns the traffic counters.
     pub fn traffic(&self) -> Traffic {
         Traffic { crowded_out: self.streams.crowded_out(), ..self.traffic }
     }

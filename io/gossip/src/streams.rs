@@ -1,7 +1,7 @@
-//! Long messages: each a connection of its own, with four bytes of length before the message.
+//! Sends and receives long gossip messages. Each uses its own TCP connection, and is prefixed with a four-byte length.
 //!
-//! A node behind NAT cannot accept connections. It opens one itself and sends a token, and the reply is the message that was offered
-//! under that token.
+//! A node behind NAT cannot accept connections. It connects to the sender instead and sends a token. The reply is the message
+//! that was offered with that token.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
@@ -16,37 +16,37 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::{MAX_MESSAGE, Moment, Token};
 
-/// How many connections others may have open here, and how many of them one address.
+/// Maximum number of incoming connections, in total and from one address.
 const MAX_INCOMING: usize = 128;
 const MAX_OF_ONE: usize = 16;
-/// How many messages may be on their way out at a time, and how many of them have a connection to one address. The others wait: that
-/// address would close the oldest for the newest.
+/// Maximum number of pending outgoing messages, and maximum number of connections to one address. Further messages to that
+/// address wait, because the receiver would close older connections to accept new ones.
 const MAX_OUTGOING: usize = 128;
 const MAX_TO_ONE: usize = MAX_OF_ONE / 2;
-/// How many messages may wait to be collected.
+/// Maximum number of offered messages that are waiting to be fetched.
 const MAX_OFFERS: usize = 256;
-/// How long a message may take.
+/// Timeout for sending, receiving or fetching a message.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// How many connections may wait to be accepted, and how many are accepted at a time.
+/// The listen backlog, and the maximum number of connections accepted from a listener in one call.
 const BACKLOG: i32 = 256;
 const AT_ONCE: usize = 64;
-/// How long nothing is accepted after the kernel had no descriptor for a connection: it would say so again at once.
+/// How long to stop accepting after `accept` ran out of file descriptors or memory. An immediate retry would fail again.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Bytes before a message: its length.
+/// Size in bytes of the length prefix of a message.
 const HEADER: usize = 4;
-/// How much is read at a time.
+/// Size of the read buffer in bytes.
 const PART: usize = 16 << 10;
 
-/// Everything that has a connection.
+/// The TCP listeners and connections for long messages.
 #[derive(Debug, Default)]
 pub(crate) struct Streams {
     listeners: Vec<TcpListener>,
-    /// The oldest first.
+    /// The connections that are receiving a message, oldest first.
     incoming: VecDeque<Incoming>,
     outgoing: Vec<Outgoing>,
-    /// Messages that wait to be collected, the oldest first.
+    /// The offered messages that are waiting to be fetched, oldest first.
     offers: VecDeque<Offer>,
-    /// Nothing is accepted before.
+    /// The time at which accepting resumes, if it is paused.
     accept_at: Option<Moment>,
     crowded_out: u64,
 }
@@ -62,9 +62,9 @@ struct Offer {
 struct Incoming {
     stream: TcpStream,
     from: IpAddr,
-    /// What has come, length included.
+    /// The bytes received so far, including the length prefix.
     bytes: Vec<u8>,
-    /// True if this node opened the connection to collect a message.
+    /// True if this node opened the connection to fetch an offered message.
     is_reply: bool,
     until: Moment,
 }
@@ -72,17 +72,17 @@ struct Incoming {
 #[derive(Debug)]
 struct Outgoing {
     to: SocketAddr,
-    /// None while it waits for others to the same address.
+    /// The connection, or `None` while the message waits for other connections to the same address to finish.
     stream: Option<TcpStream>,
-    /// What is left to be sent begins at `sent`.
+    /// The message with its length prefix. The unsent part starts at index `sent`.
     bytes: Vec<u8>,
     sent: usize,
-    /// True if the bytes are a token, so that a message comes back.
+    /// True if the message is a token, to which the peer replies with the offered message.
     expects_reply: bool,
     until: Moment,
 }
 
-/// How far a connection is.
+/// The state of a read or write on a connection.
 #[derive(Debug, PartialEq, Eq)]
 enum Progress<T> {
     Open,
@@ -90,10 +90,10 @@ enum Progress<T> {
     Failed,
 }
 
-/// Listens at an address. A socket for IPv6 takes IPv6 only, so that both families can have the port.
+/// Listens on `address`. An IPv6 socket is IPv6-only, so that both families can use the same port.
 pub(crate) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = socket_for(address)?;
-    // Connections of an agent that has ended do not keep the next one from the port.
+    // Allow a restarted agent to bind the port while the previous agent's connections still linger.
     socket.set_reuse_address(true)?;
     if address.is_ipv6() {
         socket.set_only_v6(true)?;
@@ -136,12 +136,12 @@ impl Streams {
         self.crowded_out
     }
 
-    /// Begins to send a message; returns false if too many are on their way, or if the kernel refuses.
+    /// Starts sending a message. Returns false if too many messages are pending, or if the kernel refuses.
     pub(crate) fn send(&mut self, to: SocketAddr, message: &[u8], now: Moment) -> bool {
         self.begin(Outgoing::new(to, message, now), now)
     }
 
-    /// Keeps a message for the node that presents this token; returns false if too many wait.
+    /// Stores a message for the node that presents `token`. Returns false if too many offers are waiting.
     pub(crate) fn offer(&mut self, token: Token, message: Vec<u8>, now: Moment) -> bool {
         self.offers.retain(|offer| now < offer.until);
         let has_room = self.offers.len() < MAX_OFFERS;
@@ -151,7 +151,7 @@ impl Streams {
         has_room
     }
 
-    /// Begins to collect a message that another node offers.
+    /// Starts fetching a message that another node offers.
     pub(crate) fn fetch(&mut self, from: SocketAddr, token: &Token, now: Moment) -> bool {
         self.begin(Outgoing { expects_reply: true, ..Outgoing::new(from, token, now) }, now)
     }
@@ -174,7 +174,7 @@ impl Streams {
             + replies.count()
     }
 
-    /// The position of a message whose turn it is now.
+    /// Returns the index of the first waiting message whose destination is now below the connection limit.
     fn next_waiting(&self) -> Option<usize> {
         let has_turn = |it: &Outgoing| it.stream.is_none() && self.connections_to(it.to.ip()) < MAX_TO_ONE;
         self.outgoing.iter().position(has_turn)
@@ -189,7 +189,7 @@ impl Streams {
         }
     }
 
-    /// Accepts, reads and writes what can be; returns the messages that are complete.
+    /// Accepts, reads and writes as much as possible without blocking. Returns the completely received messages.
     pub(crate) fn exchange(&mut self, now: Moment) -> Vec<(SocketAddr, Vec<u8>)> {
         self.accept_at.take_if(|at| now >= *at);
         if self.accept_at.is_none() {
@@ -241,7 +241,7 @@ impl Streams {
                         self.accept_at = Some(now + PAUSE);
                         break;
                     }
-                    // The connection has ended while it waited (accept(2)).
+                    // The connection was aborted while it was in the accept queue (accept(2)).
                     Err(_) => {}
                 }
             }
@@ -261,7 +261,8 @@ impl Streams {
         }
     }
 
-    /// Closes the oldest connection if there are too many: of the same address, or at all.
+    /// Closes the oldest connection from `from` if that address is at its limit, or else the oldest of all if the total limit
+    /// is reached.
     fn make_room(&mut self, from: IpAddr) {
         let of_it = self.incoming.iter().filter(|connection| connection.from == from).count();
         let oldest = if of_it >= MAX_OF_ONE {
@@ -276,7 +277,7 @@ impl Streams {
 }
 
 impl Incoming {
-    /// Reads what has come. Memory is taken for what is there, and not for what the length promises.
+    /// Reads the available bytes. Allocates memory only for bytes that have arrived, not for the announced length.
     fn read(&mut self) -> Progress<Vec<u8>> {
         let mut part = [0; PART];
         loop {
@@ -301,19 +302,20 @@ impl Incoming {
 }
 
 impl Outgoing {
-    /// The message must have at most [`MAX_MESSAGE`] bytes.
+    /// Creates an outgoing message without a connection. `message` must have at most [`MAX_MESSAGE`] bytes.
     fn new(to: SocketAddr, message: &[u8], now: Moment) -> Outgoing {
         let bytes = [(message.len() as u32).to_be_bytes().as_slice(), message].concat();
         Outgoing { to, stream: None, bytes, sent: 0, expects_reply: false, until: now + PATIENCE }
     }
 
-    /// Begins; returns false if the kernel refuses.
+    /// Starts connecting and restarts the timeout. Returns false if the kernel refuses.
     fn connect(&mut self, now: Moment) -> bool {
         (self.stream, self.until) = (connect(self.to).ok(), now + PATIENCE);
         self.stream.is_some()
     }
 
-    /// Writes what the kernel takes, and then waits for the receiver, which closes the connection when it has all.
+    /// Writes as much as the kernel accepts. Unless a reply is expected, the send is done only when the receiver closes the
+    /// connection, which it does after reading the whole message.
     fn write(&mut self) -> Progress<()> {
         let Some(stream) = &mut self.stream else { return Progress::Open };
         while let Some(rest) = self.bytes.get(self.sent..).filter(|rest| !rest.is_empty()) {
@@ -321,7 +323,7 @@ impl Outgoing {
                 Ok(0) => return Progress::Failed,
                 Ok(count) => self.sent += count,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                // It is not connected yet, or its buffer is full.
+                // The socket is not connected yet, or its buffer is full.
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::NotConnected) => {
                     return Progress::Open;
                 }

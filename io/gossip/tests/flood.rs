@@ -1,5 +1,5 @@
-//! Ten thousand strangers. This test is alone in its program, because it looks at the memory of all of it.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on stops")]
+//! Tests a flood of 10,000 idle connections. The test has its own binary, because it measures the memory of the whole process.
+#![allow(clippy::unwrap_used, reason = "tests panic on unexpected results")]
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -9,10 +9,10 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tartan_io_gossip::{MAX_DATAGRAM, Sockets};
 
 const STRANGERS: u32 = 10_000;
-/// How many connections the strangers keep open: a process has 1,024 descriptors.
+/// Number of idle connections that stay open at a time. A process has only 1,024 file descriptors by default.
 const KEPT: usize = 512;
 
-/// Connects from an address of this machine, each of which is one of 127.0.0.0/8, and says nothing.
+/// Opens an idle connection from `from`, which can be any address in 127.0.0.0/8.
 fn connect(from: IpAddr, to: SocketAddr) -> Socket {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, Some(Protocol::TCP)).unwrap();
     socket.bind(&SocketAddr::new(from, 0).into()).unwrap();
@@ -20,7 +20,7 @@ fn connect(from: IpAddr, to: SocketAddr) -> Socket {
     socket
 }
 
-/// The memory that this program has, in KiB (proc(5)).
+/// Returns the resident memory of this process in KiB (proc(5)).
 fn resident() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
@@ -51,7 +51,7 @@ fn ten_thousand_half_open_connections_take_no_memory_and_keep_no_message_out() {
     let message = vec![7; 10 * MAX_DATAGRAM];
     assert!(member.send(address, &message, Duration::ZERO));
     let received = loop {
-        assert!(start.elapsed() < Duration::from_secs(60), "the message was kept out");
+        assert!(start.elapsed() < Duration::from_secs(60), "the idle connections blocked the message");
         member.receive(Duration::ZERO);
         if let Some((_, received)) = node.receive(Duration::ZERO).pop() {
             break received;

@@ -1,5 +1,5 @@
 //! Messages between two nodes on the loopback interface.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on stops")]
+#![allow(clippy::unwrap_used, reason = "tests panic on unexpected results")]
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read, Write};
@@ -8,17 +8,18 @@ use std::time::{Duration, Instant};
 
 use tartan_io_gossip::{MAX_DATAGRAM, MAX_MESSAGE, Sockets};
 
-/// Opens both sockets at a free port. The kernel chooses it for connections, and another process may have it for datagrams.
+/// Opens the TCP and UDP sockets on a free port. Retries, because the kernel picks a free TCP port that another process may be
+/// using for UDP.
 fn open(address: impl Into<SocketAddr>) -> Sockets {
     let address = address.into();
     (0..10).find_map(|_| Sockets::open_at(address).ok()).unwrap()
 }
 
-/// Lets both go on until the second has a message.
+/// Polls both nodes until `receiver` gets a message, and returns it.
 fn next(sender: &mut Sockets, receiver: &mut Sockets) -> (SocketAddr, Vec<u8>) {
     let start = Instant::now();
     loop {
-        assert!(start.elapsed() < Duration::from_secs(10), "no message has come");
+        assert!(start.elapsed() < Duration::from_secs(10), "no message arrived");
         sender.receive(start.elapsed());
         if let Some(received) = receiver.receive(start.elapsed()).pop() {
             return received;
@@ -70,9 +71,9 @@ fn a_connection_that_announces_too_much_is_closed_at_once() {
         let mut stranger = TcpStream::connect(to).unwrap();
         stranger.write_all(&length.to_be_bytes()).unwrap();
         stranger.set_read_timeout(Some(Duration::from_millis(10))).unwrap();
-        // The receiver's clock stands, so that no time limit closes it.
+        // The receiver's clock does not advance, so a timeout cannot be what closes the connection.
         while stranger.read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
-            assert!(start.elapsed() < Duration::from_secs(60), "it waits for {length} bytes");
+            assert!(start.elapsed() < Duration::from_secs(60), "the receiver is still waiting for {length} bytes");
             assert!(other.receive(Duration::ZERO).is_empty());
         }
     }
@@ -93,7 +94,7 @@ fn a_connection_without_a_message_ends() {
     let _silent = TcpStream::connect(sockets.address().unwrap()).unwrap();
     let start = Instant::now();
     while sockets.deadline().is_none() {
-        assert!(start.elapsed() < Duration::from_secs(10), "it was not accepted");
+        assert!(start.elapsed() < Duration::from_secs(10), "the connection was not accepted");
         assert!(sockets.receive(Duration::ZERO).is_empty());
     }
     let end = sockets.deadline().unwrap();

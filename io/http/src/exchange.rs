@@ -1,4 +1,4 @@
-//! One HTTP request over a stream, and its whole answer.
+//! A minimal HTTP client that sends one request over a stream and reads the whole response.
 
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
@@ -7,22 +7,22 @@ use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// Any error of a connection.
+/// A boxed connection error of any type.
 pub type AnyError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The longest body of an answer in bytes. Metrics of a node with thousands of peers have a few MiB.
+/// Maximum size of a response body in bytes. The metrics of a node with thousands of peers take a few MiB.
 const MAX_BODY: usize = 16 << 20;
 
-/// Sends a request and reads the answer. Set a time limit around it.
+/// Sends a request and reads the response. The caller must apply a timeout.
 ///
 /// # Errors
-/// When the connection breaks, the answer is not HTTP, or its body is too long.
+/// Fails if the connection breaks, the response is not HTTP, or its body is too long.
 pub async fn exchange<S>(stream: S, request: Request<Full<Bytes>>) -> Result<Response<Bytes>, AnyError>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    // Its errors are those of the request.
+    // Connection errors are reported through the request, so the task's result can be ignored.
     let connection = tokio::spawn(connection);
     let answer = sender.send_request(request).await?;
     let (head, body) = answer.into_parts();

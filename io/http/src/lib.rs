@@ -1,8 +1,8 @@
-//! HTTP on unix sockets that only root may use, and on loopback: for those who watch the agent, and for Docker, whose plugin the
-//! agent is.
+//! An HTTP server and client for root-only Unix sockets and loopback addresses. The agent uses them for monitoring endpoints
+//! and for its Docker plugin.
 //!
-//! A server is a thread of its own with a small runtime; nobody else of the agent waits for it. What a client may cost has a
-//! bound ([`Limits`]). [`exchange`] is the other side: one request and its answer.
+//! Each server has its own thread and a small runtime, so it never blocks the rest of the agent. [`Limits`] bounds the
+//! resources that clients can use. [`exchange`] is the client: it sends one request and returns the response.
 
 mod exchange;
 mod listen;

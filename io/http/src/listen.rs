@@ -1,4 +1,4 @@
-//! Where to listen: only where nobody of another machine can ask.
+//! Listening addresses that cannot be reached from other machines.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -7,16 +7,16 @@ use std::str::FromStr;
 
 use thiserror::Error;
 
-/// Where to listen.
+/// A local address for a server to listen on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Listen {
     /// A unix socket, mode 0600.
     Unix(PathBuf),
-    /// An address of this machine only.
+    /// A TCP address on the loopback interface.
     Loopback(SocketAddr),
 }
 
-/// A place where others could ask, or no place at all.
+/// The error for a listening address that is malformed or reachable from other machines.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{0:?} is not a valid metrics address: expected unix:/PATH, /PATH, 127.0.0.1:PORT or [::1]:PORT")]
 pub struct NotLocal(String);

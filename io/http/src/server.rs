@@ -1,4 +1,4 @@
-//! The server: one request a connection, answered by a handler that may block.
+//! An HTTP server that serves one request per connection, with a handler that may block.
 
 use std::convert::Infallible;
 use std::io;
@@ -24,33 +24,33 @@ use tokio::task::spawn_blocking;
 
 use crate::Listen;
 
-/// Connections that a server has at once unless told otherwise; more wait.
+/// Default maximum number of concurrent connections. Further clients wait.
 pub const MAX_CONNECTIONS: usize = 16;
-/// The longest head of a request in bytes.
+/// Maximum size of a request line and its headers, in bytes.
 pub const MAX_HEAD: usize = 16 << 10;
-/// How long a client may take to send its request.
+/// Timeout for a client to send its request headers.
 const HEAD_TIME: Duration = Duration::from_secs(2);
-/// How long to wait after a connection could not be taken.
+/// Delay before retrying after a failed accept. Also the timeout for shutting down the runtime.
 const REST: Duration = Duration::from_millis(100);
-/// The stack of a thread on which handlers may block.
+/// Stack size in bytes of the server thread and the handler threads.
 const STACK: usize = 512 << 10;
 
-/// Answers requests. Both methods may block for as long as a connection may last.
+/// A handler of HTTP requests. `handle` and `post` may block for up to the connection's time limit.
 pub trait Handler: Send + Sync + 'static {
-    /// The answer to a GET of this path; `accept` says what the client can read.
+    /// Returns the response to a GET request for `path`. `accept` is the value of the Accept header.
     fn handle(&self, path: &str, accept: &str) -> Reply;
 
-    /// The answer to a POST of this path. Status 405 refuses the method.
+    /// Returns the response to a POST request for `path`. The default is status 405 (method not allowed).
     fn post(&self, _path: &str, _body: &[u8]) -> Reply {
         Reply::text(405, "method not allowed; use GET\n")
     }
 
-    /// Returns the answer to a request that must not be served. This method must not block.
+    /// Returns an error response if the request must be rejected, or `None` to serve it. Must not block.
     fn refuse(&self, _head: &Head<'_>) -> Option<Reply> {
         None
     }
 
-    /// Returns the headers of every answer, with their names in lower case.
+    /// Returns the headers to add to every response. Their names must be in lower case.
     fn headers(&self) -> &'static [(&'static str, &'static str)] {
         &[]
     }
@@ -71,74 +71,71 @@ impl Head<'_> {
         self.0.uri.query().unwrap_or_default()
     }
 
-    /// Returns a header's value. It is empty if it is not ASCII.
+    /// Returns a header's value, or an empty string if the value is not ASCII.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.0.headers.get(name).map(|value| value.to_str().unwrap_or_default())
     }
 }
 
-/// What clients may cost.
+/// Limits on the resources that clients can use.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// Connections that are served at once; more wait.
+    /// Maximum number of concurrent connections. Further clients wait.
     pub connections: usize,
-    /// How long a connection may last, whatever happens on it.
+    /// Maximum lifetime of a connection, even if it is active.
     pub time: Duration,
-    /// The longest body of a request in bytes.
+    /// Maximum size of a request body in bytes.
     pub body: usize,
 }
 
 impl Default for Limits {
-    /// For short questions.
+    /// Returns limits that suit small, quick requests.
     fn default() -> Limits {
         Limits { connections: MAX_CONNECTIONS, time: Duration::from_secs(10), body: 16 << 10 }
     }
 }
 
-/// An answer.
+/// An HTTP response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reply {
     /// The HTTP status.
     pub status: u16,
-    /// The type of the body.
+    /// The value of the Content-Type header.
     pub content_type: &'static str,
-    /// The body.
     pub body: String,
 }
 
 impl Reply {
-    /// An answer in plain text.
+    /// Creates a plain text response.
     pub fn text(status: u16, body: impl Into<String>) -> Reply {
         Reply { status, content_type: "text/plain; charset=utf-8", body: body.into() }
     }
 }
 
-/// Why there is no server.
+/// An error from starting an HTTP server.
 #[derive(Debug, Error)]
 pub enum HttpError {
-    /// The unix socket cannot be made.
+    /// The Unix socket cannot be created.
     #[error("cannot serve HTTP")]
     Socket(#[from] RpcError),
-    /// The address cannot be had.
+    /// The listening address cannot be bound.
     #[error("cannot serve metrics at {listen}; if the address is in use, change metrics_listen")]
     Bind {
-        /// Where.
         listen: Listen,
-        /// Why not.
         #[source]
         source: io::Error,
     },
-    /// There is no thread or no runtime.
+    /// The server's thread or runtime cannot be created.
     #[error("cannot start the thread that serves HTTP")]
     Start(#[source] io::Error),
 }
 
-/// A server; it ends when this is dropped.
+/// A running HTTP server. Dropping it stops the server.
 #[derive(Debug)]
 pub struct Serving {
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
-    /// Takes the socket's name away.
+    /// Removes the Unix socket file when dropped.
     _name: Option<SocketName>,
     address: Option<SocketAddr>,
 }
@@ -155,18 +152,18 @@ enum Bound {
     Tcp(TcpListener),
 }
 
-/// Serves until the answer is dropped.
+/// Starts a server with the default limits. It runs until the returned [`Serving`] is dropped.
 ///
 /// # Errors
-/// When there cannot be listened there.
+/// Fails if the address cannot be bound or the server's thread cannot be started.
 pub fn serve(listen: &Listen, handler: Arc<dyn Handler>) -> Result<Serving, HttpError> {
     serve_within(listen, handler, Limits::default())
 }
 
-/// Serves within other limits than the usual ones, until the answer is dropped.
+/// Starts a server with custom limits. It runs until the returned [`Serving`] is dropped.
 ///
 /// # Errors
-/// When there cannot be listened there.
+/// Fails if the address cannot be bound or the server's thread cannot be started.
 pub fn serve_within(
     listen: &Listen,
     handler: Arc<dyn Handler>,
@@ -188,7 +185,7 @@ pub fn serve_within(
     start(bound, name, handler, limits)
 }
 
-/// Like [`serve`], on a socket that other machines may reach.
+/// Starts a server like [`serve`], but on an existing listener, which may be reachable from other machines.
 ///
 /// # Errors
 /// Fails if the server's thread cannot be started.
@@ -222,7 +219,7 @@ fn start(
                 tracing::error!(%error, "the HTTP server failed");
             }
         });
-        // Also when the other end is dropped.
+        // This also completes when the sender is dropped.
         let _ = runtime.block_on(stopped);
         runtime.shutdown_timeout(REST);
     };
@@ -271,7 +268,7 @@ async fn rest(error: &io::Error) {
     tokio::time::sleep(REST).await;
 }
 
-/// Serves one request; `slot` is given back at the end.
+/// Serves one request on `stream`, and then releases `slot`.
 async fn connection<S>(stream: S, handler: Arc<dyn Handler>, limits: Limits, slot: OwnedSemaphorePermit)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,

@@ -1,4 +1,4 @@
-//! What a client may do, and what not.
+//! Tests the HTTP server's listening addresses, methods and limits.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 use std::io::{Read, Write};
@@ -17,7 +17,7 @@ impl Handler for Echo {
     }
 }
 
-/// Answers a POST with its body.
+/// A handler that echoes the path and body of a POST request.
 struct Mirror;
 
 impl Handler for Mirror {
@@ -31,7 +31,8 @@ impl Handler for Mirror {
     }
 }
 
-/// A free port of loopback. Nobody else takes it before the server does, as each process has an address of its own.
+/// Returns a free loopback address and port. Each process uses its own IP address, so no other process takes the port before
+/// the server binds it.
 fn place() -> SocketAddr {
     let [_, a, b, c] = std::process::id().to_be_bytes();
     TcpListener::bind((Ipv4Addr::new(127, a, b, c), 0)).unwrap().local_addr().unwrap()
@@ -89,7 +90,7 @@ fn a_get_is_answered_and_nothing_else() {
     assert!(ask(address, "GET /panic HTTP/1.1\r\nHost: x\r\n\r\n").starts_with("HTTP/1.1 500"));
     assert!(ask(address, "no http\r\n\r\n").starts_with("HTTP/1.1 400"));
     assert!(ask(address, "GET /a HTTP/1.1\r\nHost: x\r\n\r\n").starts_with("HTTP/1.1 200"));
-    // What is taken is told; what ended is free.
+    // Binding an address in use fails with a helpful error, and dropping the server closes its socket.
     assert!(
         serve(&Listen::Loopback(address), Arc::new(Echo)).unwrap_err().to_string().contains("metrics_listen")
     );

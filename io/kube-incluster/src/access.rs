@@ -1,4 +1,4 @@
-//! Asks the API server who a caller is, and whether RBAC lets it read metrics.
+//! Authenticates a client's token with the API server, and checks whether RBAC allows the client to read metrics.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -8,26 +8,26 @@ use tokio::sync::Mutex;
 
 use crate::{ApiError, ApiServer};
 
-/// How long an allowed token is not asked about again.
+/// How long an allowed token is cached.
 const REMEMBERED: Duration = Duration::from_secs(120);
-/// The most tokens that are remembered.
+/// Maximum number of cached tokens.
 const MAX_TOKENS: usize = 64;
 
-/// The API server's answer about a caller.
+/// The API server's decision about a client's token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Allowed,
-    /// The token is none, or has expired.
+    /// The token is invalid or has expired.
     Unknown,
-    /// The caller may not read metrics.
+    /// The client is not allowed to read metrics.
     Forbidden,
 }
 
-/// Asks the API server, and remembers whom it allows.
+/// Checks tokens with the API server, and caches the allowed ones.
 pub(crate) struct Access {
     api: ApiServer,
     allowed: Mutex<HashMap<String, Instant>>,
-    /// Held while the API server is asked: many calls with new tokens cost it one question at a time.
+    /// Held during each check, so that many clients with new tokens cause only one API request at a time.
     turn: Mutex<()>,
 }
 
@@ -36,7 +36,7 @@ impl Access {
         Access { api, allowed: Mutex::default(), turn: Mutex::default() }
     }
 
-    /// Returns whether the owner of a token may GET this path.
+    /// Checks whether the owner of `token` may GET `path`.
     pub(crate) async fn judge(&self, token: &str, path: &str) -> Result<Verdict, ApiError> {
         let is_fresh = |since: &Instant| since.elapsed() < REMEMBERED;
         if self.allowed.lock().await.get(token).is_some_and(is_fresh) {

@@ -1,4 +1,4 @@
-//! The API server as a pod reaches it, with the token of the pod's service account.
+//! A Kubernetes API client for use inside a pod. It authenticates with the token of the pod's service account.
 
 use std::env;
 use std::fs;
@@ -21,67 +21,64 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-/// The folder in which the kubelet puts the token and the authority's certificate.
+/// The directory in which the kubelet puts the service account's token and the CA certificate.
 const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// How long each further address gets to answer.
+/// Timeout for connecting to each additional address of the API server.
 const CONNECT_TIME: Duration = Duration::from_millis(1500);
-/// How long one request may take.
+/// Timeout for one request.
 const REQUEST_TIME: Duration = Duration::from_secs(10);
 
-/// The API server.
+/// A client for the Kubernetes API server.
 #[derive(Debug, Clone)]
 pub struct ApiServer {
     host: String,
     port: u16,
-    /// The folder with `token` and `ca.crt`. Both are read for each request, because the kubelet replaces the token every hour.
+    /// The directory with `token` and `ca.crt`. Both are read for each request, because the kubelet replaces the token every
+    /// hour.
     account: PathBuf,
-    /// Further addresses of the server, each `HOST:PORT`, which are tried first.
+    /// Additional addresses of the server, each as `HOST:PORT`. They are tried before `host`.
     addresses: Vec<String>,
 }
 
-/// Why the API server did not do what it was asked.
+/// An error from a request to the API server.
 #[derive(Debug, Error)]
 pub enum ApiError {
-    /// This is no pod.
+    /// The process is not running in a pod.
     #[error("KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT are not set; run this in a pod")]
     NoPod,
     /// A file of the service account cannot be read.
     #[error("cannot read {path}; does the pod mount its service account's token?")]
     Account {
-        /// The file.
         path: PathBuf,
-        /// Why not.
         #[source]
         source: io::Error,
     },
-    /// There is no connection, or no answer.
+    /// The connection failed, or there was no response.
     #[error("cannot reach the API server at {host} port {port}")]
     Unreachable {
-        /// Its name or address.
+        /// The server's name or address.
         host: String,
-        /// Its port.
         port: u16,
-        /// Why not.
         #[source]
         source: AnyError,
     },
-    /// It refuses.
+    /// The server responded with an error status.
     #[error("the API server refuses {path}: {status} {message}")]
     Refused {
-        /// What was asked for.
+        /// The request's path.
         path: String,
         /// The HTTP status.
         status: u16,
-        /// Its reason.
+        /// The server's error message.
         message: String,
     },
 }
 
 impl ApiServer {
-    /// The one of this pod's cluster.
+    /// Creates a client for the API server of this pod's cluster.
     ///
     /// # Errors
-    /// When this is no pod.
+    /// Returns [`ApiError::NoPod`] if the process is not running in a pod.
     pub fn of_this_pod() -> Result<ApiServer, ApiError> {
         let port = env::var("KUBERNETES_SERVICE_PORT").ok().and_then(|port| port.parse().ok());
         let host = env::var("KUBERNETES_SERVICE_HOST").ok().filter(|host| !host.is_empty());
@@ -89,12 +86,12 @@ impl ApiServer {
         Ok(ApiServer::new(host, port, ACCOUNT.into()))
     }
 
-    /// An API server, and the folder with the service account's files `token` and `ca.crt`.
+    /// Creates a client. `account` is the directory with the service account's `token` and `ca.crt`.
     pub fn new(host: String, port: u16, account: PathBuf) -> ApiServer {
         ApiServer { host, port, account, addresses: Vec::new() }
     }
 
-    /// Adds the addresses in these files, which have one `HOST:PORT` per line.
+    /// Adds alternative server addresses from these files, which have one `HOST:PORT` per line.
     #[must_use]
     pub fn also_at(mut self, files: &[PathBuf]) -> ApiServer {
         for text in files.iter().filter_map(|file| fs::read_to_string(file).ok()) {
@@ -108,7 +105,7 @@ impl ApiServer {
         &self.host
     }
 
-    /// Returns the objects at a path.
+    /// Lists the objects at an API path.
     ///
     /// # Errors
     /// Fails if the server is unreachable or refuses.
@@ -126,7 +123,7 @@ impl ApiServer {
         self.wait(self.post(path, object)).map(drop)
     }
 
-    /// Changes an object by a JSON merge patch (RFC 7386).
+    /// Updates an object with a JSON merge patch (RFC 7386).
     ///
     /// # Errors
     /// Fails if the server is unreachable or refuses.
@@ -134,7 +131,7 @@ impl ApiServer {
         self.wait(self.ask(Method::PATCH, path, Some(patch))).map(drop)
     }
 
-    /// Sends an object, and returns the server's answer.
+    /// Sends `object` in a POST request, and returns the server's response.
     pub(crate) async fn post(&self, path: &str, object: &Value) -> Result<Value, ApiError> {
         self.ask(Method::POST, path, Some(object)).await
     }

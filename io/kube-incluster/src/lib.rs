@@ -1,6 +1,8 @@
-//! Serves the containers beside the agent in Kubernetes: a few requests to the API server, and the agent's metrics over TLS.
+//! Support for the agent's sidecar containers in Kubernetes: a small API client, and a server that exposes the agent's metrics
+//! over TLS.
 //!
-//! Requests carry the token of the pod's service account. The agent itself watches the API through another, much larger crate.
+//! Requests use the token of the pod's service account. The agent itself watches the API through a different, much larger
+//! crate.
 
 mod access;
 mod api;

@@ -1,4 +1,4 @@
-//! Serves the agent's metrics over TLS to callers that the API server allows.
+//! Serves the agent's metrics over TLS to clients that the API server authorizes.
 
 use std::convert::Infallible;
 use std::io;
@@ -25,40 +25,38 @@ use tokio_rustls::TlsAcceptor;
 use crate::ApiServer;
 use crate::access::{Access, Verdict};
 
-/// Connections that are served at once; more wait.
+/// Maximum number of concurrent connections. Further clients wait.
 const MAX_CONNECTIONS: usize = 16;
-/// The one path that is served.
+/// The only path that is served.
 const PATH: &str = "/metrics";
-/// How long a connection may last, with the questions to the API server.
+/// Maximum lifetime of a connection, including the token checks with the API server.
 const CONNECTION_TIME: Duration = Duration::from_secs(30);
-/// How long a client may take for the handshake, and for the head of its request.
+/// Timeout for the TLS handshake, and again for reading the request headers.
 const HEAD_TIME: Duration = Duration::from_secs(5);
-/// The longest head of a request in bytes. A token has up to a few KiB.
+/// Maximum size of a request line and its headers, in bytes. A token can take a few KiB.
 const MAX_HEAD: usize = 32 << 10;
-/// How long to wait after a connection could not be taken.
+/// Delay before retrying after a failed accept.
 const REST: Duration = Duration::from_millis(100);
 
-/// Why metrics are not served.
+/// An error from starting the metrics server.
 #[derive(Debug, Error)]
 pub enum MetricsError {
-    /// The address cannot be had.
+    /// The listening address cannot be bound.
     #[error("cannot listen on {address}")]
     Bind {
-        /// The address.
         address: SocketAddr,
-        /// Why not.
         #[source]
         source: io::Error,
     },
-    /// There is no certificate.
+    /// The self-signed certificate cannot be created.
     #[error("cannot create a certificate")]
     Certificate(#[source] AnyError),
-    /// There is no runtime.
+    /// The async runtime or its listener cannot be set up.
     #[error("cannot serve metrics")]
     Start(#[source] io::Error),
 }
 
-/// A server of metrics that listens already.
+/// A metrics server whose socket is bound. [`MetricsServer::run`] starts serving.
 pub struct MetricsServer {
     listener: TcpListener,
     config: Arc<ServerConfig>,
@@ -72,10 +70,10 @@ struct State {
 }
 
 impl MetricsServer {
-    /// Listens, with a certificate of its own. `agent` is where the agent serves its metrics.
+    /// Binds `address` and generates a self-signed certificate. `agent` is the address at which the agent serves its metrics.
     ///
     /// # Errors
-    /// When the address cannot be had.
+    /// Fails if the address cannot be bound or the certificate cannot be created.
     pub fn bind(
         address: SocketAddr,
         agent: SocketAddr,
@@ -88,18 +86,18 @@ impl MetricsServer {
         Ok(MetricsServer { listener, config, state: Arc::new(State { access: Access::new(api), agent }) })
     }
 
-    /// Returns the address that it listens at.
+    /// Returns the listening address.
     ///
     /// # Errors
-    /// When the kernel does not say.
+    /// Fails if the socket's address cannot be read.
     pub fn address(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
     }
 
-    /// Serves for as long as the process lives.
+    /// Serves requests until the process exits.
     ///
     /// # Errors
-    /// When it cannot begin.
+    /// Fails if the server cannot start.
     pub fn run(self) -> Result<Infallible, MetricsError> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build();
         runtime.map_err(MetricsError::Start)?.block_on(self.accept()).map_err(MetricsError::Start)
@@ -117,7 +115,7 @@ impl MetricsServer {
             };
             let (tls, state) = (tls.clone(), self.state.clone());
             tokio::spawn(async move {
-                // What goes wrong with a client is the client's.
+                // Ignore errors and timeouts, because they affect only this client.
                 let _ = timeout(CONNECTION_TIME, serve(stream, tls, state)).await;
                 drop(slot);
             });
@@ -125,8 +123,8 @@ impl MetricsServer {
     }
 }
 
-/// The configuration with a certificate that is made for this start. Clients know the server by the network, as with other
-/// components of Kubernetes, and not by an authority.
+/// Returns a TLS configuration with a new self-signed certificate. As with other Kubernetes components, clients trust the
+/// server because of its network address, not because of a CA.
 fn certified(address: SocketAddr) -> Result<ServerConfig, AnyError> {
     let made = rcgen::generate_simple_self_signed(vec![address.ip().to_string()])?;
     let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
@@ -181,13 +179,13 @@ impl State {
         }
     }
 
-    /// Asks the agent.
+    /// Fetches the metrics from the agent.
     async fn metrics(&self, accept: Option<HeaderValue>) -> Result<Response<Bytes>, AnyError> {
         let stream = TcpStream::connect(self.agent).await?;
         let accept = accept.unwrap_or_else(|| HeaderValue::from_static("*/*"));
         let request = Request::get(PATH).header(HOST, self.agent.to_string()).header(ACCEPT, accept);
         let answer = exchange(stream, request.body(Full::default())?).await?;
-        // Only what is about the body: the connection is another one.
+        // Forward only the status, the body and its type. The other headers belong to the connection with the agent.
         let mut passed = Response::new(answer.body().clone());
         *passed.status_mut() = answer.status();
         if let Some(kind) = answer.headers().get(CONTENT_TYPE) {

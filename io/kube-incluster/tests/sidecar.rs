@@ -1,5 +1,5 @@
-//! A small API server with prepared answers, and what the sidecars make of them.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test ends at what it did not expect")]
+//! Tests the sidecars' API client and metrics server against a mock API server with canned responses.
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests panic on unexpected results")]
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -19,10 +19,10 @@ use tempfile::TempDir;
 
 const NETWORKS: &str = "/apis/tartan.dev/v1alpha1/clusternetworks";
 
-/// Answers a request, by method, path and body, with a status and an object.
+/// A mock handler. It takes the request's number, its method and path, and its body, and returns a status and a JSON object.
 type Answer = fn(usize, &str, &Value) -> (u16, Value);
 
-/// An API server, and what it was asked.
+/// A mock API server, with the requests that it has received.
 struct Api {
     server: ApiServer,
     asked: Arc<Mutex<Vec<(String, Value)>>>,
@@ -30,7 +30,7 @@ struct Api {
 }
 
 impl Api {
-    /// `answer` also gets the number of the request, counted from 0.
+    /// Starts the server. `answer` handles each request, and requests are numbered from 0.
     fn new(answer: Answer) -> Api {
         let made = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).unwrap();
         let account = tempfile::tempdir().unwrap();
@@ -67,7 +67,7 @@ impl Api {
     }
 }
 
-/// Reads a request: its head, and its body.
+/// Reads an HTTP request, and returns its head and its body.
 fn request(stream: &mut impl BufRead) -> (String, Vec<u8>) {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
@@ -107,7 +107,7 @@ fn objects_are_listed_created_and_patched() {
     assert_eq!(api.asked.lock().unwrap()[1].1, json!({"kind": "ClusterNetwork"}));
 }
 
-/// Knows the tokens `prometheus` and `visitor`, and lets the first one read metrics.
+/// Handles token and access reviews. The tokens `prometheus` and `visitor` are valid, and only `prometheus` may read metrics.
 fn reviews(_: usize, line: &str, review: &Value) -> (u16, Value) {
     let token = review["spec"]["token"].as_str().unwrap_or_default();
     let status = match line {
@@ -157,11 +157,11 @@ fn metrics_are_for_those_whom_the_api_allows() {
         );
         assert!(answer.contains("content-type: text/x\r\n"), "{answer}");
     }
-    // One question for the stranger, two for each of the others, and none for the one who comes again.
+    // One API request for the invalid token, two for each valid token, and none for the repeated request, which is cached.
     assert_eq!(api.asked().len(), 5);
 }
 
-/// Asks as Prometheus does, which does not know the server's certificate.
+/// Sends a GET request without verifying the server's certificate, as Prometheus does.
 fn get(address: SocketAddr, path: &str, token: &str) -> String {
     let provider = Arc::new(ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider.clone());
@@ -173,7 +173,7 @@ fn get(address: SocketAddr, path: &str, token: &str) -> String {
     let login = if token.is_empty() { String::new() } else { format!("Authorization: Bearer {token}\r\n") };
     write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\n{login}\r\n").unwrap();
     let mut answer = Vec::new();
-    // The server may end the connection without a farewell, which is an error behind the whole answer.
+    // The server may close the connection without a TLS close_notify, which causes an error after the complete response.
     let _ = stream.read_to_end(&mut answer);
     String::from_utf8(answer).unwrap()
 }

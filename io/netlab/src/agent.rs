@@ -1,4 +1,4 @@
-//! The agents of a lab: each is `tartand` in its node's namespace.
+//! Starts, stops and queries the agents of a lab. Each agent is a `tartand` process in its node's namespace.
 
 use std::fs::{self, OpenOptions};
 use std::io::{Read, Seek, SeekFrom};
@@ -24,21 +24,21 @@ use crate::programs::{Programs, spawn_in};
 use crate::store;
 use crate::wire::{self, INTERFACE};
 
-/// How long an agent may take to end after SIGTERM.
+/// How long to wait for an agent to exit before sending SIGKILL.
 const STOP: Duration = Duration::from_secs(5);
-/// How long a new process may take to bear its program's name.
+/// How long to wait for a new process to appear in /proc with its program's name.
 const NAMED: Duration = Duration::from_secs(1);
-/// How long an agent may take to answer.
+/// Timeout for an agent's response to a status request.
 const ANSWER: Duration = Duration::from_secs(10);
-/// How many lines of a log are shown with a failure.
+/// Number of log lines shown with an error.
 const LOG_LINES: usize = 15;
-/// How much of a log's end is looked at for them.
+/// Number of bytes read from the end of a log to find its last lines.
 const LOG_BYTES: u64 = 16 << 10;
 
-/// Writes an agent's configuration. `store` has its lines about the store.
+/// Writes an agent's configuration file. `store` holds the TOML lines that configure the store.
 ///
 /// # Errors
-/// When a file cannot be written.
+/// Fails if a file cannot be written.
 pub fn configure(lab: &LabName, node: &LabNode, store: &str) -> Result<()> {
     let files = lab.files(node);
     for folder in [&store::folder(lab), files.directory()] {
@@ -54,18 +54,18 @@ pub fn configure(lab: &LabName, node: &LabNode, store: &str) -> Result<()> {
     fs::write(&config, text).with_context(|| format!("cannot write {}", config.display()))
 }
 
-/// Starts an agent. It is not waited for.
+/// Starts an agent without waiting for it to be ready.
 ///
 /// # Errors
-/// When the node has no namespace, or the program cannot be started.
+/// Fails if the node has no namespace, or the program cannot be started.
 pub fn start(lab: &LabName, node: &LabNode, programs: &Programs) -> Result<()> {
     start_by(lab, node, &programs.tartand())
 }
 
-/// Starts an agent by a program that is `tartand`, or becomes it. It is not waited for.
+/// Starts an agent without waiting for it to be ready. `program` is `tartand`, or a wrapper that executes it.
 ///
 /// # Errors
-/// As [`start`].
+/// Fails for the same reasons as [`start`].
 pub fn start_by(lab: &LabName, node: &LabNode, program: &Path) -> Result<()> {
     let files = lab.files(node);
     let log = OpenOptions::new().create(true).append(true).open(files.log());
@@ -79,16 +79,16 @@ pub fn start_by(lab: &LabName, node: &LabNode, program: &Path) -> Result<()> {
     let pid_file = files.pid();
     fs::write(&pid_file, format!("{}\n", child.id()))
         .with_context(|| format!("cannot write {}", pid_file.display()))?;
-    // The kernel lets us go on a moment before it gives the process its new name (`begin_new_exec`, fs/exec.c).
+    // Spawning returns shortly before the kernel sets the process's new name (`begin_new_exec`, fs/exec.c), which `pid` checks.
     process::wait_until(NAMED, || pid(lab, node).is_some() || !matches!(child.try_wait(), Ok(None)));
     Ok(())
 }
 
-/// Ends an agent: by this signal, and by SIGKILL if that does not help within 5 seconds. Of one that is ending by itself
-/// only the end is waited for; does nothing if none runs.
+/// Stops an agent with `signal`, and with SIGKILL if it is still running after 5 seconds. If the agent is already exiting, only
+/// waits for it. Does nothing if no agent is running.
 ///
 /// # Errors
-/// When it is still there after that.
+/// Fails if the agent still exists after SIGKILL.
 pub fn end(lab: &LabName, node: &LabNode, signal: Signal) -> Result<()> {
     if let Some(pid) = last(lab, node)
         && !process::end(pid, namespace_of(lab, node)?, signal, STOP)
@@ -99,13 +99,13 @@ pub fn end(lab: &LabName, node: &LabNode, signal: Signal) -> Result<()> {
     Ok(())
 }
 
-/// The process of an agent that runs.
+/// Returns the process ID of a node's agent, or `None` if it is not running.
 pub fn pid(lab: &LabName, node: &LabNode) -> Option<Pid> {
     let namespace = namespace_of(lab, node).ok()?;
     last(lab, node).filter(|pid| process::is_in(*pid, namespace))
 }
 
-/// The process that was started last, as long as anything is left of it.
+/// Returns the process ID from the node's PID file if that `tartand` process still exists, even if it is exiting.
 fn last(lab: &LabName, node: &LabNode) -> Option<Pid> {
     let text = fs::read_to_string(lab.files(node).pid()).ok()?;
     let pid = Pid::from_raw(text.trim().parse().ok().filter(|pid| *pid > 1)?);
@@ -113,10 +113,10 @@ fn last(lab: &LabName, node: &LabNode) -> Option<Pid> {
     (name.trim() == "tartand").then_some(pid)
 }
 
-/// Asks an agent.
+/// Sends a request to a node's agent and returns the response.
 ///
 /// # Errors
-/// [`Unreachable`] when it does not answer in time; what it says when it refuses.
+/// Returns [`Unreachable`] if the agent does not respond within `patience`, or the agent's error if it rejects the request.
 pub fn ask<T: DeserializeOwned>(
     lab: &LabName,
     node: &LabNode,
@@ -131,18 +131,18 @@ pub fn ask<T: DeserializeOwned>(
     }
 }
 
-/// What an agent says of itself.
+/// Returns an agent's status.
 ///
 /// # Errors
-/// When it does not answer.
+/// Fails if the agent does not respond.
 pub fn status(lab: &LabName, node: &LabNode) -> Result<Status> {
     ask(lab, node, &Request::Status, ANSWER)
 }
 
-/// Waits until an agent answers at all.
+/// Waits until an agent responds, whether or not it is healthy.
 ///
 /// # Errors
-/// When it ends, or does not answer in time; with the end of its log.
+/// Fails if the agent exits or does not respond in time. The error includes the end of its log.
 pub fn wait_for_answer(
     lab: &LabName,
     node: &LabNode,
@@ -152,10 +152,10 @@ pub fn wait_for_answer(
     wait(lab, node, patience, stop, |_| None)
 }
 
-/// Waits until an agent is healthy and has this many peers up at least.
+/// Waits until an agent is healthy and at least `peers` of its peers are up.
 ///
 /// # Errors
-/// When it ends, or is not healthy in time; with its reasons and the end of its log.
+/// Fails if the agent exits or is not healthy in time. The error includes the agent's reasons and the end of its log.
 pub fn wait_until_healthy(
     lab: &LabName,
     node: &LabNode,
@@ -174,7 +174,7 @@ pub fn wait_until_healthy(
     })
 }
 
-/// Adds to an error which node it is about, and the end of that node's log.
+/// Adds the node's name and the end of its log to an error.
 pub fn with_log(lab: &LabName, node: &LabNode, error: &Error) -> Error {
     let path = lab.files(node).log();
     match last_lines(&path) {
@@ -185,7 +185,7 @@ pub fn with_log(lab: &LabName, node: &LabNode, error: &Error) -> Error {
     }
 }
 
-/// Waits until the agent answers and nothing is missing.
+/// Waits until the agent responds and `missing` returns `None` for its status. Aborts if `stop` returns an error.
 fn wait(
     lab: &LabName,
     node: &LabNode,
@@ -218,7 +218,7 @@ fn namespace_of(lab: &LabName, node: &LabNode) -> Result<NetnsId> {
     Ok(netns::id(wire::open(&lab.netns(node.as_str()))?.as_fd())?)
 }
 
-/// What the caller has set for an agent of its own is not for those of the lab.
+/// Removes inherited `TARTAN_*` variables, so that the user's settings for a real agent do not affect the lab.
 pub(crate) fn without_our_settings(command: &mut Command) {
     let ours = std::env::vars_os().map(|(name, _)| name);
     for name in ours.filter(|name| name.to_string_lossy().starts_with("TARTAN_")) {

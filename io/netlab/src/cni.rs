@@ -1,4 +1,4 @@
-//! What a container runtime does: it reads a node's configuration list and starts its plugins, one after the other
+//! Calls CNI plugins as a container runtime does: reads a node's configuration list and runs its plugins in order
 //! (https://www.cni.dev/docs/spec/, sections 2 to 4).
 
 use std::collections::BTreeMap;
@@ -21,17 +21,17 @@ use crate::programs::{Programs, spawn_in};
 use crate::state::PodState;
 use crate::wire;
 
-/// The pods' interface.
+/// The name of the interface inside each pod.
 pub const INTERFACE: &str = "eth0";
-/// The version of the specification that the list is written in.
+/// The CNI specification version of the configuration list.
 const VERSION: &str = "1.1.0";
-/// "Try again later" (section 5 of the specification).
+/// The CNI error code for "try again later" (section 5 of the specification).
 const TRY_AGAIN: u64 = 11;
 
-/// Writes a node's configuration list and puts the plugin where runtimes look for it.
+/// Writes a node's CNI configuration list, and links the plugin into the node's plugin directory.
 ///
 /// # Errors
-/// When a file cannot be written.
+/// Fails if a file cannot be written.
 pub fn configure(lab: &LabName, node: &LabNode, programs: &Programs) -> Result<()> {
     let files = lab.files(node);
     let plugins = files.plugins();
@@ -54,25 +54,25 @@ pub fn configure(lab: &LabName, node: &LabNode, programs: &Programs) -> Result<(
     }
 }
 
-/// What a pod's interface should have, if a runtime asks for something.
+/// Optional settings that the runtime requests for a pod's interface.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Wishes {
-    /// Its addresses, one of a family at most.
+    /// The requested addresses, at most one per family.
     pub(crate) addresses: Vec<IpAddr>,
-    /// Its MAC address.
+    /// The requested MAC address.
     pub(crate) mac: Option<Mac>,
 }
 
-/// Gives a pod its interface, and says which addresses it has.
+/// Runs CNI ADD to create a pod's interface, and returns its addresses.
 ///
 /// # Errors
-/// When a plugin refuses; with its words. [`Unreachable`] if it may not refuse later.
+/// Fails with the plugin's message if a plugin fails. The error is [`Unreachable`] if the plugin asks to try again later.
 pub(crate) fn add(lab: &LabName, pod: &PodState, wishes: &Wishes) -> Result<Vec<IpAddr>> {
     let list = List::read(lab, pod)?;
     let mut result = Value::Null;
     for plugin in &list.plugins {
         let mut config = list.config(plugin, pod, &pod.labels);
-        // A lab's list has no plugin that does not take them.
+        // Every plugin in a lab's list supports these options, so no capability check is needed.
         if !wishes.addresses.is_empty() || wishes.mac.is_some() {
             set(&mut config, "runtimeConfig", json!({"ips": wishes.addresses, "mac": wishes.mac}));
         }
@@ -84,10 +84,10 @@ pub(crate) fn add(lab: &LabName, pod: &PodState, wishes: &Wishes) -> Result<Vec<
     addresses(&result)
 }
 
-/// Takes a pod's interface away; does nothing if it has none.
+/// Runs CNI DEL to remove a pod's interface. Does nothing if the pod has none.
 ///
 /// # Errors
-/// When a plugin refuses; with its words. The others have had their turn then.
+/// Fails with the plugin's message if a plugin fails. The other plugins are still run.
 pub fn del(lab: &LabName, pod: &PodState) -> Result<()> {
     let list = List::read(lab, pod)?;
     let plugins = list.plugins.iter().rev();
@@ -96,7 +96,7 @@ pub fn del(lab: &LabName, pod: &PodState) -> Result<()> {
     results.into_iter().collect::<Result<Vec<_>>>().map(drop)
 }
 
-/// A node's configuration list, and the pod that it is used for.
+/// A node's CNI configuration list, and the pod that it is applied to.
 struct List<'a> {
     lab: &'a LabName,
     pod: &'a PodState,
@@ -118,7 +118,8 @@ impl<'a> List<'a> {
         Ok(List { lab, pod, name, version, plugins })
     }
 
-    /// What a plugin reads: its part of the list, with what the list says for all.
+    /// Returns the input for one plugin: its entry in the list, plus the list's name and version and the pod's network and
+    /// labels.
     fn config(&self, plugin: &Value, pod: &PodState, labels: &BTreeMap<String, String>) -> Value {
         let mut config = plugin.clone();
         set(&mut config, "name", self.name.clone());
@@ -134,7 +135,7 @@ impl<'a> List<'a> {
         config
     }
 
-    /// Runs a plugin in the node's namespace; gives what it prints.
+    /// Runs a plugin in the node's namespace, and returns its parsed output.
     fn run(&self, verb: &str, config: &Value) -> Result<Value> {
         let program = config.get("type").and_then(Value::as_str).unwrap_or_default();
         let mut command = Command::new(self.lab.files(&self.pod.node).plugins().join(program));
@@ -144,7 +145,7 @@ impl<'a> List<'a> {
         let node = wire::open(&self.lab.netns(self.pod.node.as_str()))?;
         let mut child = spawn_in(node.as_fd(), &mut command)?;
         if let Some(mut stdin) = child.stdin.take() {
-            // A plugin that does not read it says why in its answer.
+            // Ignore write errors: a plugin that exits without reading its input reports the reason in its output.
             stdin.write_all(config.to_string().as_bytes()).ok();
         }
         let output = child.wait_with_output()?;
@@ -176,7 +177,7 @@ impl<'a> List<'a> {
     }
 }
 
-/// What a plugin says when it fails is JSON on its standard output.
+/// Builds an error from the output of a failed plugin, which normally prints a JSON error on standard output.
 fn refusal(what: &str, stdout: &[u8], stderr: &[u8]) -> anyhow::Error {
     let Ok(error) = serde_json::from_slice::<Value>(stdout) else {
         let words = String::from_utf8_lossy(if stderr.is_empty() { stdout } else { stderr });

@@ -1,4 +1,4 @@
-//! The demo of a lab: a small shop in three namespaces, with policies, steady traffic, one denied client and an outside API.
+//! The lab's demo: a small shop in three namespaces, with policies, steady traffic, one denied client and an external API.
 
 mod dns;
 
@@ -25,7 +25,7 @@ use crate::{agent, parallel, respond, wire};
 const POLICIES: &str = include_str!("demo/policies.yaml");
 /// How long the agents may take to enforce the policies.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a client waits for a server, and between two rounds of requests.
+/// The timeout for a client's requests, and the pause between two rounds of requests.
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(500);
 const PAUSE: Duration = Duration::from_secs(1);
 const DNS: &str = "platform/dns";
@@ -36,9 +36,9 @@ const API: (u16, usize) = (443, 800);
 struct Workload {
     name: &'static str,
     replicas: usize,
-    /// A label in addition to `app`.
+    /// An extra label, besides `app`.
     label: Option<(&'static str, &'static str)>,
-    /// The port that it serves, and the size of each response.
+    /// The port that the workload listens on, and the size of each response in bytes.
     serves: Option<(u16, usize)>,
     calls: &'static [&'static str],
 }
@@ -53,7 +53,8 @@ const fn workload(
 
 const DB_CLIENT: Option<(&str, &str)> = Some(("db-access", "granted"));
 
-/// `shop/recommender` is the denied client: it lacks the label that the database's policy asks for.
+/// The shop's workloads. `shop/recommender` is the denied client, because it lacks the label that the database's policy
+/// requires.
 const WORKLOADS: [Workload; 11] = [
     workload("shop/shopper", None, &["shop/frontend"]),
     Workload {
@@ -85,7 +86,8 @@ impl Workload {
     }
 }
 
-/// Adds the shop to a lab whose network enforces policies, and starts its traffic.
+/// Adds the shop's policies and pods to a lab whose network enforces policies, and returns the pods' names. [`start`] starts
+/// their traffic.
 pub(crate) fn build(
     lab: &LabName,
     nodes: &[LabNode],
@@ -118,7 +120,7 @@ pub(crate) fn build(
 
 /// Starts the process of each of the shop's pods.
 pub(crate) fn start(lab: &LabName, mut pods: Vec<PodName>, programs: &Programs) -> Result<()> {
-    // Servers come last in the list, and must listen first.
+    // Start in reverse order, because servers come last in the list and must listen first.
     pods.reverse();
     pods.iter().try_for_each(|name| {
         let arguments = ["lab", "--name", &lab.to_string(), "demo", "--pod", &name.to_string()];
@@ -126,10 +128,10 @@ pub(crate) fn start(lab: &LabName, mut pods: Vec<PodName>, programs: &Programs) 
     })
 }
 
-/// Serves and sends the traffic of one of the shop's pods, until the process ends.
+/// Runs the server and the clients of one of the shop's pods, until the process exits.
 ///
 /// # Errors
-/// Fails if the pod is not of the demo, or if its port is taken.
+/// Fails if the pod is not part of the demo, or if its port is in use.
 pub fn run(lab: &LabName, name: &PodName) -> Result<()> {
     let prepare = || {
         let workload = WORKLOADS.iter().find(|workload| workload.pods().any(|pod| pod == name.to_string()));
@@ -154,9 +156,9 @@ pub fn run(lab: &LabName, name: &PodName) -> Result<()> {
             let all = addresses_of(&pods, name);
             all.get(round % all.len().max(1)).copied()
         };
-        // Errors are part of the demo: a client is denied, and the user may stop a node.
+        // Ignore errors, which are part of the demo: one client is denied, and the user may stop a node.
         if workload.name == API_CLIENT {
-            // Nodes may have no external route in the pod's second address family.
+            // Use the first address, because nodes may have no external route in the second address family.
             let server = addresses_of(&pods, DNS).first().copied();
             if let Some(address) = server.and_then(|server| dns::look_up(server, dns::API_NAME)) {
                 call(SocketAddr::new(address, API.0)).ok();

@@ -1,4 +1,5 @@
-//! Taking a lab down: everything of it is found by name and by what runs in its namespaces, never by its files.
+//! Tears down a lab. Its namespaces are found by name and its processes by namespace, so teardown never depends on the lab's
+//! files.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,13 +16,13 @@ use crate::error::gather;
 use crate::names::{DIRECTORY, LabName};
 use crate::{process, shared, wire};
 
-/// How long processes may take to end after SIGTERM.
+/// How long to wait for processes to exit after SIGTERM.
 const STOP: Duration = Duration::from_secs(2);
 
-/// Takes a lab down; false if there was none.
+/// Tears down a lab. Returns false if the lab did not exist.
 ///
 /// # Errors
-/// Everything that could not be taken away, after all that could has been.
+/// Fails with a list of everything that could not be removed. Everything else is still removed.
 pub fn down(lab: &LabName) -> Result<bool> {
     let names = namespaces(lab)?;
     let had_files = lab.directory().exists();
@@ -33,10 +34,10 @@ pub fn down(lab: &LabName) -> Result<bool> {
     Ok(had_files || !names.is_empty())
 }
 
-/// The labs that are up, or of which something is left.
+/// Returns the labs that are up, or that have leftover namespaces or files.
 ///
 /// # Errors
-/// When the folders of labs or of namespaces cannot be read.
+/// Fails if the directory of labs or of namespaces cannot be read.
 pub fn labs() -> Result<BTreeSet<LabName>> {
     let by_namespace = netns::list()?.into_iter().filter_map(|name| LabName::of_netns(&name));
     let mut labs: BTreeSet<LabName> = by_namespace.collect();
@@ -50,17 +51,17 @@ pub fn labs() -> Result<BTreeSet<LabName>> {
     Ok(labs)
 }
 
-/// The namespaces of a lab, by their names.
+/// Returns the names of a lab's network namespaces.
 ///
 /// # Errors
-/// When the folder of namespaces cannot be read.
+/// Fails if the directory of namespaces cannot be read.
 pub fn namespaces(lab: &LabName) -> Result<Vec<String>> {
     Ok(netns::list()?.into_iter().filter(|name| lab.place(name).is_some()).collect())
 }
 
-/// Ends what runs in these namespaces.
+/// Terminates all processes in these network namespaces.
 pub(crate) fn end_processes(names: &[String]) -> Result<()> {
-    // A name whose namespace cannot be opened, left by somebody who was stopped half way, has no process.
+    // Skip namespaces that cannot be opened. An interrupted command left only their names, so they have no processes.
     let identity = |name: &String| -> Option<NetnsId> { netns::id(wire::open(name).ok()?.as_fd()).ok() };
     let ids: Vec<NetnsId> = names.iter().filter_map(identity).collect();
     if ids.is_empty() {
@@ -72,7 +73,7 @@ pub(crate) fn end_processes(names: &[String]) -> Result<()> {
     }
 }
 
-/// Agents mount what keeps their programs (proc_pid_mountinfo(5)).
+/// Unmounts everything under `path`, such as the BPF file systems that agents mount. For the format, see proc_pid_mountinfo(5).
 fn unmount_below(path: &Path) -> Result<()> {
     let mounts = fs::read_to_string("/proc/self/mountinfo").context("cannot read the mount table")?;
     let places = mounts.lines().filter_map(|line| line.split(' ').nth(4).map(Path::new));
@@ -83,10 +84,10 @@ fn unmount_below(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Removes a folder with everything in it, if it is there. What is mounted in it is unmounted.
+/// Removes a directory recursively if it exists, after unmounting everything in it.
 ///
 /// # Errors
-/// When something of it cannot be removed.
+/// Fails if something in the directory cannot be unmounted or removed.
 pub fn remove_folder(path: &Path) -> Result<()> {
     unmount_below(path)?;
     match fs::remove_dir_all(path) {

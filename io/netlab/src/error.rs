@@ -1,24 +1,24 @@
-//! The failures that a caller tells apart, as they have exit codes of their own. All others are plain.
+//! Error types that have their own exit codes. All other errors are plain `anyhow` errors.
 
 use thiserror::Error;
 
-/// The request is wrong, or does not fit the lab as it is.
+/// A usage error: the request is invalid, or does not fit the lab's current state.
 #[derive(Debug, Error)]
 #[error("{0}")]
 pub struct Usage(pub String);
 
-/// An agent does not answer.
+/// The error when an agent does not respond.
 #[derive(Debug, Error)]
 #[error("{0}")]
 pub struct Unreachable(pub String);
 
-/// The person at the keyboard said stop.
+/// The error when the user interrupts the command.
 #[derive(Debug, Error)]
 #[error("interrupted")]
 pub struct Interrupted;
 
-/// The exit code that an error of this crate deserves: 2 wrong usage, 3 an agent cannot be reached, 130 interrupted,
-/// 1 everything else.
+/// Returns the exit code for an error of this crate: 2 for wrong usage, 3 if an agent is unreachable, 130 if interrupted, and 1
+/// otherwise.
 pub fn exit_code(error: &anyhow::Error) -> u8 {
     if error.is::<Interrupted>() {
         130
@@ -31,10 +31,11 @@ pub fn exit_code(error: &anyhow::Error) -> u8 {
     }
 }
 
-/// Teardown never stops early: all of it has been tried when this is called, and what failed becomes one error.
+/// Combines the failures in `results` into one error, so that a teardown can try every step instead of stopping at the first
+/// failure.
 ///
 /// # Errors
-/// When anything failed.
+/// Fails if any result is an error.
 pub(crate) fn gather(
     what: &str,
     results: impl IntoIterator<Item = anyhow::Result<()>>,
@@ -44,10 +45,10 @@ pub(crate) fn gather(
     if failed.is_empty() { Ok(()) } else { anyhow::bail!("{what}: {}", failed.join("\n  ")) }
 }
 
-/// Network namespaces are made by root only.
+/// Checks that the process runs as root, which is required to create network namespaces.
 ///
 /// # Errors
-/// [`Usage`] when we are somebody else.
+/// Returns [`Usage`] if the user is not root.
 pub fn require_root() -> anyhow::Result<()> {
     if nix::unistd::geteuid().is_root() {
         return Ok(());

@@ -1,4 +1,5 @@
-//! Becoming a command in a namespace of the lab: same process, same terminal, same exit code.
+//! Executes a command in a namespace of the lab. The command replaces this process, so it keeps the terminal and sets the exit
+//! code.
 
 use std::ffi::OsString;
 use std::io::ErrorKind;
@@ -17,33 +18,33 @@ use crate::error::{Usage, require_root};
 use crate::names::{LabName, OUTSIDE, WIRE};
 use crate::wire;
 
-/// The exit code of a shell for a command that is not there, and for one that cannot be run.
+/// The exit codes that a shell uses for a command that is not found, and for one that cannot be executed.
 const NOT_FOUND: u8 = 127;
 const NOT_RUN: u8 = 126;
 
-/// A command that could not be become.
+/// The failure to execute a command.
 #[derive(Debug)]
 pub struct NotStarted {
-    /// The exit code that a shell would give.
+    /// The exit code that a shell would return.
     pub exit_code: u8,
-    /// Why not, for a person.
+    /// The error message for the user.
     pub message: String,
 }
 
-/// Becomes the command in a pod. Returns only if that fails.
+/// Replaces this process with `command`, run in a pod's namespace. Returns only on failure.
 ///
 /// # Errors
-/// When there is no such pod, or its namespace cannot be entered.
+/// Fails if the pod does not exist, or its namespace cannot be entered.
 pub fn in_pod(lab: &LabName, pod: &PodName, command: &[OsString]) -> Result<NotStarted> {
     let missing = format!("lab {lab}: there is no pod {pod}; `tartan lab status --lab {lab}` lists the pods");
     become_in(&lab.pod_netns(pod), missing, command)
 }
 
-/// Becomes the command on a node, or on the host beyond the router, which is called `outside`, or on the router,
-/// which is called `wire`. Returns only if that fails.
+/// Replaces this process with `command`, run in a node's namespace. `node` can also be `wire` (the lab's router) or `outside`
+/// (the host beyond the router). Returns only on failure.
 ///
 /// # Errors
-/// When there is no such node, or its namespace cannot be entered.
+/// Fails if the node does not exist, or its namespace cannot be entered.
 pub fn on_node(lab: &LabName, node: &str, command: &[OsString]) -> Result<NotStarted> {
     let missing = format!(
         "lab {lab}: there is no node {node}; `tartan lab status --lab {lab}` lists the nodes, \
@@ -61,14 +62,14 @@ fn become_in(netns_name: &str, missing: String, command: &[OsString]) -> Result<
         bail!(Usage("no command given; put it after --, as in -- ip address".into()));
     };
     netns::enter(wire::open(netns_name)?.as_fd())?;
-    // A /sys of another namespace only shows other links; the command runs all the same.
+    // Ignore failure: /sys then shows the links of another namespace, but the command still runs.
     show_own_links().ok();
     let error = Command::new(program).args(arguments).exec();
     let exit_code = if error.kind() == ErrorKind::NotFound { NOT_FOUND } else { NOT_RUN };
     Ok(NotStarted { exit_code, message: format!("cannot run {}: {error}", program.to_string_lossy()) })
 }
 
-/// Gives the process a /sys with the links of its network namespace, which nobody else sees (ip-netns(8), "exec").
+/// Mounts a private /sys that shows the links of the process's network namespace, as `ip netns exec` does (ip-netns(8)).
 fn show_own_links() -> nix::Result<()> {
     unshare(CloneFlags::CLONE_NEWNS)?;
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_SLAVE | MsFlags::MS_REC, None::<&str>)?;

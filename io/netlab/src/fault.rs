@@ -1,7 +1,7 @@
-//! Faults: what the wire between two ends does not carry, and agents that end.
+//! Fault injection for a lab: dropping packets on the wire (the network between nodes), and stopping agents.
 //!
-//! `lab.json` says which faults stand. Those of the wire are written to the kernel all together from it, under its lock,
-//! so that to add, to remove and to write again is one path.
+//! `lab.json` lists the active faults. All network faults are written to the kernel together from that list, under its lock, so
+//! adding, removing and rewriting faults share one code path.
 
 mod bar;
 mod kind;
@@ -18,10 +18,11 @@ use crate::{agent, node, up};
 
 pub use kind::{End, Fault, Pair};
 
-/// Puts a fault in.
+/// Injects a fault.
 ///
 /// # Errors
-/// [`Usage`] when it does not fit the lab or stands already; or when the kernel refuses, or an agent does not end.
+/// Returns [`Usage`] if the fault is invalid for the lab or already active. Also fails if the kernel refuses, or an agent does
+/// not exit.
 pub fn add(lab: &LabName, fault: &Fault) -> Result<()> {
     require_root()?;
     state::change(lab, |state| {
@@ -29,7 +30,7 @@ pub fn add(lab: &LabName, fault: &Fault) -> Result<()> {
         refuse_across(state, fault)?;
         refuse_twice(state, fault)?;
         change_faults(state, |faults| faults.push(fault.clone()))?;
-        // Before the fault can be read: whoever heals it finds an agent that has ended.
+        // Stop the agent before the fault is saved, so that a command that removes the fault always finds the agent stopped.
         match fault {
             Fault::Kill { node } => agent::end(lab, node, Signal::SIGKILL),
             Fault::Stop { node } => agent::end(lab, node, Signal::SIGTERM),
@@ -38,10 +39,11 @@ pub fn add(lab: &LabName, fault: &Fault) -> Result<()> {
     })
 }
 
-/// Heals one fault; an agent that it ended is started, and answers.
+/// Removes one fault. If the fault stopped an agent, restarts the agent and waits until it responds.
 ///
 /// # Errors
-/// [`Usage`] when it does not stand; or when the kernel refuses, or the agent does not come up: it still stands then.
+/// Returns [`Usage`] if the fault is not active. Also fails if the kernel refuses or the agent does not start, and the fault
+/// then stays active.
 pub fn remove(lab: &LabName, fault: &Fault, programs: &Programs) -> Result<()> {
     require_root()?;
     let state = state::load(lab)?;
@@ -56,11 +58,11 @@ pub fn remove(lab: &LabName, fault: &Fault, programs: &Programs) -> Result<()> {
     forget(lab, |other| other.is_same(fault))
 }
 
-/// Heals everything: the wire at once, then the agents that faults have ended, and waits until all are healthy. Gives
-/// the faults that stood. Of an agent that does not come up the fault still stands.
+/// Removes all faults and returns them. Restores the network first, then restarts the agents that faults stopped, and waits
+/// until all agents are healthy. If an agent does not start, its fault stays active.
 ///
 /// # Errors
-/// When an agent does not come up; with the end of its log.
+/// Fails if an agent does not start. The error includes the end of its log.
 pub fn clear(lab: &LabName, programs: &Programs) -> Result<Vec<Fault>> {
     require_root()?;
     let state = state::load(lab)?;
@@ -71,15 +73,16 @@ pub fn clear(lab: &LabName, programs: &Programs) -> Result<Vec<Fault>> {
     Ok(state.faults)
 }
 
-/// Takes the faults of a node or router that is gone along.
+/// Removes the faults that involve a node or router that has been removed.
 ///
 /// # Errors
-/// When the kernel refuses.
+/// Fails if the kernel refuses.
 pub(crate) fn forget_node(lab: &LabName, name: &LabNode) -> Result<()> {
     forget(lab, |fault| fault.concerns(name))
 }
 
-/// Faults of the wire are made where frames pass from port to port, and between links no frame does.
+/// Rejects a network fault whose ends are not on the same link. Faults are applied where a bridge forwards frames between
+/// ports, and frames are not bridged between links.
 fn refuse_across(state: &State, fault: &Fault) -> Result<()> {
     let links = state.links;
     let Some(pair) = fault.pair() else {
@@ -120,18 +123,18 @@ fn forget(lab: &LabName, is_healed: impl Fn(&Fault) -> bool) -> Result<()> {
     state::change(lab, |state| change_faults(state, |faults| faults.retain(|fault| !is_healed(fault))))
 }
 
-/// Changes which faults stand, and the wire with them.
+/// Changes the list of active faults, and updates the wire's rules to match.
 fn change_faults(state: &mut State, change: impl FnOnce(&mut Vec<Fault>)) -> Result<()> {
     let before = state.faults.clone();
     change(&mut state.faults);
     rules::write(state, &before)
 }
 
-/// Starts the agents of these nodes, all before the first is waited for. Each that answers has no fault any more.
+/// Starts the agents of all these nodes, then waits for each. Removes the fault of each agent that responds.
 fn revive(lab: &LabName, state: &State, nodes: &[&LabNode], programs: &Programs) -> Result<()> {
     let start = |name: &&LabNode| match agent::pid(lab, name) {
         Some(_) => Ok(()),
-        // One that somebody else killed may not have let go of its files yet.
+        // An agent that another process killed may still hold its files, so wait for it to exit first.
         None => agent::end(lab, name, Signal::SIGKILL)
             .and_then(|()| agent::start(lab, name, programs))
             .with_context(|| format!("node {name}")),

@@ -1,4 +1,5 @@
-//! Labels of a lab's pods and namespaces: written as `v1` objects, through an agent, as `tartan apply` does it.
+//! Changes the labels of a lab's pods and namespaces. The labels are written as `v1` objects through an agent, as `tartan
+//! apply` does.
 
 use std::time::Duration;
 
@@ -16,13 +17,13 @@ use crate::error::Unreachable;
 use crate::names::{LabName, LabNode};
 use crate::state::{self, State};
 
-/// How long an agent may take to answer, its store included.
+/// Timeout for a request to an agent, including the agent's access to the store.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Changes labels of a pod, and gives all that it has then. What it was added with stays.
+/// Changes a pod's labels and returns all its resulting labels. The labels that the pod was created with are kept.
 ///
 /// # Errors
-/// When there is no such pod, or no agent takes the object.
+/// Fails if the pod does not exist, or no agent accepts the object.
 pub fn pod(lab: &LabName, name: &PodName, changes: &[LabelChange]) -> Result<Labels> {
     let state = state::load(lab)?;
     let pod = state.pod(name)?;
@@ -40,10 +41,10 @@ pub fn pod(lab: &LabName, name: &PodName, changes: &[LabelChange]) -> Result<Lab
     Ok(labels)
 }
 
-/// Changes labels of a namespace, and gives all that it has then.
+/// Changes a namespace's labels and returns all its resulting labels.
 ///
 /// # Errors
-/// When no agent takes the object.
+/// Fails if no agent accepts the object.
 pub fn namespace(lab: &LabName, name: &Name, changes: &[LabelChange]) -> Result<Labels> {
     let state = state::load(lab)?;
     let new = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
@@ -51,10 +52,10 @@ pub fn namespace(lab: &LabName, name: &Name, changes: &[LabelChange]) -> Result<
     asked.change(ObjectKind::Namespace, name.as_str(), new, changes)
 }
 
-/// Takes back what was written about a pod.
+/// Deletes the Pod object that holds a pod's labels from the store.
 ///
 /// # Errors
-/// When no agent can be asked.
+/// Fails if no agent is reachable, or the agent rejects the request.
 pub(crate) fn forget(state: &State, name: &PodName) -> Result<()> {
     let request = Request::Delete { kind: ObjectKind::Pod, name: name.to_string() };
     match agent::ask::<Applied>(&state.name, node(state, None)?, &request, PATIENCE) {
@@ -63,7 +64,7 @@ pub(crate) fn forget(state: &State, name: &PodName) -> Result<()> {
     }
 }
 
-/// A node whose agent nobody ended, this one if it is among them.
+/// Returns a node whose agent has not been stopped by a fault, preferring `wanted`.
 fn node<'a>(state: &'a State, wanted: Option<&LabNode>) -> Result<&'a LabNode> {
     let mut running: Vec<&LabNode> = state.running().map(|node| &node.name).collect();
     running.sort_by_key(|name| Some(*name) != wanted);
@@ -75,7 +76,7 @@ fn is_not_there(error: &anyhow::Error) -> bool {
     error.downcast_ref::<Failure>().is_some_and(|failure| failure.code == FailureCode::NotFound)
 }
 
-/// The agent that is asked.
+/// The agent through which objects are read and written.
 struct Asked<'a> {
     lab: &'a LabName,
     node: &'a LabNode,
@@ -111,7 +112,7 @@ fn changed(mut object: Object, changes: &[LabelChange]) -> Result<Object> {
         other => bail!("cannot set labels on a {} in a lab", other.kind()),
     };
     changes.iter().for_each(|change| change.apply(labels));
-    // Nobody wrote it in a file, as it is now.
+    // Clear the source, because the modified object no longer comes from a file.
     Ok(object.from_source(None))
 }
 

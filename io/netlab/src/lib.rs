@@ -1,8 +1,8 @@
-//! A whole cluster in network namespaces: the real kernel, the real programs, no Kubernetes.
+//! A complete cluster in network namespaces, with the real kernel and the real programs, but without Kubernetes.
 //!
-//! Everything that `tartan lab` does is here; the command line only parses and prints. Tests use it in the same way.
-//! A lab keeps a file, but everything of it is found by name and by what runs in its namespaces, so that it can be
-//! taken down when nothing else is left.
+//! This crate implements all of `tartan lab`. The command line only parses arguments and prints results, and tests use the same
+//! API. A lab has a state file, but its namespaces are found by name and its processes by namespace, so it can be torn down
+//! even if its files are lost.
 
 pub mod agent;
 pub mod cni;

@@ -1,4 +1,4 @@
-//! The machine that a node is on, as its agent is told: all nodes of a lab share the real one.
+//! Gives each lab node its own simulated machine identity, because all nodes share one real machine.
 
 use std::fs;
 use std::process::Command;
@@ -7,7 +7,8 @@ use anyhow::{Context, Result};
 
 use crate::names::{LabName, LabNode};
 
-/// Tells an agent its machine, by the variables of hidden flags that releases without them pass over.
+/// Sets an agent's machine ID, product UUID and boot ID. Uses the environment variables of hidden flags, because releases
+/// without these flags ignore the variables.
 pub fn identify(lab: &LabName, node: &LabNode, command: &mut Command) {
     let boots = boots(lab, node);
     for (variable, word) in [
@@ -19,10 +20,10 @@ pub fn identify(lab: &LabName, node: &LabNode, command: &mut Command) {
     }
 }
 
-/// Notes that a node's machine was started again.
+/// Records a reboot of a node, which changes its boot ID.
 ///
 /// # Errors
-/// When the file cannot be written.
+/// Fails if the file with the boot count cannot be written.
 pub(crate) fn reboot(lab: &LabName, node: &LabNode) -> Result<()> {
     let path = lab.files(node).boots();
     fs::write(&path, (boots(lab, node) + 1).to_string())

@@ -1,4 +1,4 @@
-//! Who reaches whom: every pod asks every pod, itself included.
+//! The connectivity matrix of a lab: every pod probes every pod, including itself.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -14,76 +14,74 @@ use crate::names::LabName;
 use crate::probe::{self, Probe, TRIES};
 use crate::{state, wire};
 
-/// The most questions that are asked at once: on two cores more would be late by themselves.
+/// Maximum number of concurrent probes. On two cores, more probes would time out because of their own load.
 const AT_ONCE: usize = 2048;
-/// Descriptors that are wanted for other things.
+/// Number of file descriptors reserved for uses other than probes.
 const SPARE: u64 = 64;
 
-/// How pods are asked.
+/// The protocol used to probe pods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Protocol {
-    /// A connection to the responder.
+    /// A TCP connection to the pod's test server.
     Tcp,
-    /// A datagram to the responder.
+    /// A UDP datagram to the pod's test server.
     Udp,
-    /// An echo request, which the kernel answers: no name comes back.
+    /// An ICMP echo request. The kernel replies, so the reply does not contain the pod's name.
     Icmp,
 }
 
-/// What is asked.
+/// Options for probing pods.
 #[derive(Debug, Clone)]
 pub struct Question {
-    /// How.
     pub protocol: Protocol,
-    /// Where; not for ICMP.
+    /// The destination port. Ignored for ICMP.
     pub port: u16,
-    /// By which family only; else every family that both pods have must answer.
+    /// The only address family to probe. If `None`, every family that both pods have must work.
     pub family: Option<Family>,
-    /// Only pods of this network.
+    /// If set, only pods in this network are probed.
     pub network: Option<NetworkName>,
 }
 
-/// A pod that asks and is asked.
+/// A pod that sends and receives probes.
 #[derive(Debug)]
 pub struct Subject {
-    /// Its name, which it answers with.
+    /// The pod's name, which its test server includes in each reply.
     pub name: PodName,
-    /// Its namespace.
+    /// The pod's network namespace.
     pub netns: OwnedFd,
-    /// Its addresses.
     pub addresses: Vec<IpAddr>,
 }
 
-/// Who reaches whom: source, then destination.
+/// Whether each pod can reach each pod, indexed by source and then by destination.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Matrix(BTreeMap<PodName, BTreeMap<PodName, bool>>);
 
 impl Matrix {
-    /// The rows: a source, and whether it reaches each destination.
+    /// Returns each source pod, with whether it reaches each destination.
     pub fn rows(&self) -> impl Iterator<Item = (&PodName, &BTreeMap<PodName, bool>)> {
         self.0.iter()
     }
 
-    /// How many pairs there are.
+    /// Returns the number of source and destination pairs.
     pub fn total(&self) -> usize {
         self.0.values().map(BTreeMap::len).sum()
     }
 
-    /// How many of them reach.
+    /// Returns the number of pairs in which the source reaches the destination.
     pub fn reached(&self) -> usize {
         self.0.values().flat_map(BTreeMap::values).filter(|reaches| **reaches).count()
     }
 
-    /// Whether all reach.
+    /// Returns true if every source reaches every destination.
     pub fn is_full(&self) -> bool {
         self.reached() == self.total()
     }
 }
 
-/// Asks the pods of a lab.
+/// Probes the connectivity between the pods of a lab.
 ///
 /// # Errors
-/// When the lab is not up, or a pod's namespace is gone.
+/// Fails if the lab is not up, or a pod's namespace no longer exists.
 pub fn of_lab(lab: &LabName, question: &Question) -> Result<Matrix> {
     require_root()?;
     raise_descriptor_limit()?;
@@ -98,10 +96,10 @@ pub fn of_lab(lab: &LabName, question: &Question) -> Result<Matrix> {
     ask(&subjects, question)
 }
 
-/// Asks these pods.
+/// Probes the connectivity between these pods.
 ///
 /// # Errors
-/// When a namespace cannot be entered.
+/// Fails if a namespace cannot be entered.
 pub fn ask(subjects: &[Subject], question: &Question) -> Result<Matrix> {
     let mut asked: Vec<(&PodName, &PodName, Probe<'_>)> = subjects
         .iter()
@@ -123,7 +121,7 @@ pub fn ask(subjects: &[Subject], question: &Question) -> Result<Matrix> {
     Ok(Matrix(matrix))
 }
 
-/// A question for each family.
+/// Returns the probes from one pod to another, one for each selected address family that both have.
 fn pair<'a>(
     source: usize,
     from: &'a Subject,
@@ -145,7 +143,7 @@ fn pair<'a>(
         .collect()
 }
 
-/// Pairs that have no family in common do not reach.
+/// Marks pairs without a result as unreachable. Such pairs have no address family in common.
 fn fill_in(matrix: &mut BTreeMap<PodName, BTreeMap<PodName, bool>>, subjects: &[Subject]) {
     for from in subjects {
         let row = matrix.entry(from.name.clone()).or_default();
@@ -155,14 +153,15 @@ fn fill_in(matrix: &mut BTreeMap<PodName, BTreeMap<PodName, bool>>, subjects: &[
     }
 }
 
-/// Takes as many descriptors as we may have; says how many.
+/// Raises the limit on open files to the hard limit, and returns it.
 fn raise_descriptor_limit() -> Result<u64> {
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, most, most).context("cannot raise the limit of open files")?;
     Ok(most)
 }
 
-/// How many questions may be open at once: each has a socket a try, and each pod's namespace is open as well.
+/// Returns how many probes can run concurrently. Each attempt of a probe needs a socket, and each pod's namespace needs a file
+/// descriptor too.
 fn at_once(descriptors: u64, subjects: usize) -> usize {
     let questions = descriptors.saturating_sub(SPARE + subjects as u64) / TRIES as u64;
     usize::try_from(questions).unwrap_or(usize::MAX).clamp(1, AT_ONCE)

@@ -1,4 +1,4 @@
-//! What a lab's things are called: its namespaces and its files. Everything is found again by these names alone.
+//! The names of a lab's network namespaces and files. These names alone are enough to find everything that belongs to a lab.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -8,29 +8,29 @@ use serde::{Deserialize, Serialize};
 use tartan_model::{NodeName, PodName};
 use thiserror::Error;
 
-/// Where the files of all labs are.
+/// The directory that holds the files of all labs.
 pub const DIRECTORY: &str = tartan_rpc::LABS;
-/// Longest name of a lab or of a node in one, in bytes: the path of an agent's socket must fit 107 (unix(7)).
+/// Maximum length of a lab name or node name in bytes. The path of an agent's socket must fit in 107 bytes (unix(7)).
 pub const MAX_LABEL: usize = 32;
-/// Begins the name of every namespace of every lab.
+/// The prefix of the names of all lab network namespaces.
 const PREFIX: &str = "tartan-";
-/// Words that are no nodes: the namespaces that every lab has, and the folder of its store.
+/// Names that nodes cannot use: the namespaces that every lab has, and the directory of the lab's store.
 const RESERVED: [&str; 3] = [WIRE, OUTSIDE, "store"];
-/// The namespace that stands for the network between the nodes.
+/// The namespace that simulates the network between the nodes.
 pub const WIRE: &str = "wire";
-/// The namespace that stands for a host beyond the router.
+/// The namespace that simulates an external host beyond the lab's router.
 pub const OUTSIDE: &str = "outside";
 
-/// Why a text is no name of a lab or of a node in one.
+/// The error for an invalid lab name or node name.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum LabelError {
-    /// Not a label.
+    /// The name is not a DNS label, or is too long.
     #[error(
         "{0:?} is not a valid name for a lab or node: use at most {MAX_LABEL} lower-case letters, digits and '-', \
          beginning and ending with a letter or digit"
     )]
     Label(String),
-    /// A word with a meaning of its own.
+    /// The name is reserved in every lab.
     #[error("{0:?} is reserved in every lab; choose another node name")]
     Reserved(String),
 }
@@ -40,34 +40,32 @@ pub enum LabelError {
 #[serde(try_from = "String", into = "String")]
 pub struct LabName(String);
 
-/// The name of a node in a lab: a DNS label of at most [`MAX_LABEL`] bytes that no lab has a meaning for.
+/// The name of a node in a lab: a DNS label of at most [`MAX_LABEL`] bytes that is not a reserved name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct LabNode(String);
 
-/// What a namespace of a lab is for.
+/// The role of a network namespace in a lab.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Place {
     /// The network between the nodes, or the host beyond the router.
     Infrastructure,
-    /// A node.
     Node(String),
-    /// A pod.
     Pod(PodName),
 }
 
 impl LabName {
-    /// The namespace of a node, or of [`WIRE`] or [`OUTSIDE`].
+    /// Returns the name of the network namespace of a node, or of [`WIRE`] or [`OUTSIDE`].
     pub fn netns(&self, node: &str) -> String {
         format!("{}{node}", self.netns_prefix())
     }
 
-    /// The namespace of a pod.
+    /// Returns the name of a pod's network namespace.
     pub fn pod_netns(&self, pod: &PodName) -> String {
         format!("{}{}_{}", self.netns_prefix(), pod.namespace, pod.name)
     }
 
-    /// What the namespace of this name is for; None if it is not this lab's.
+    /// Returns the role of the namespace `netns`, or `None` if it does not belong to this lab.
     pub fn place(&self, netns: &str) -> Option<Place> {
         let rest = netns.strip_prefix(&self.netns_prefix())?;
         Some(match rest.split_once('_') {
@@ -79,97 +77,97 @@ impl LabName {
         })
     }
 
-    /// The lab that a namespace belongs to, by its name.
+    /// Returns the lab that a network namespace belongs to, based on the namespace's name.
     pub fn of_netns(netns: &str) -> Option<LabName> {
         let (lab, _) = netns.strip_prefix(PREFIX)?.split_once('_')?;
         lab.parse().ok()
     }
 
-    /// The folder of the lab's files.
+    /// Returns the directory of the lab's files.
     pub fn directory(&self) -> PathBuf {
         Path::new(DIRECTORY).join(&self.0)
     }
 
-    /// The files of a node.
+    /// Returns the paths of a node's files.
     pub fn files(&self, node: &LabNode) -> NodeFiles {
         NodeFiles(self.directory().join(&node.0))
     }
 
-    /// Labels have no underscore, so that lab `a` has no name in common with lab `a-b`.
+    /// Returns the prefix of this lab's namespace names. It ends with an underscore, which lab names cannot contain, so labs
+    /// `a` and `a-b` never share a namespace name.
     fn netns_prefix(&self) -> String {
         format!("{PREFIX}{}_", self.0)
     }
 }
 
 impl LabNode {
-    /// The name that the lab itself gives: `n1`, `n2`, ….
+    /// Returns the default name of a node: `n1`, `n2`, and so on.
     pub fn numbered(number: u32) -> LabNode {
         LabNode(format!("n{number}"))
     }
 
-    /// The name as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The name as the agent has it.
+    /// Returns the name as the agent's [`NodeName`].
     pub fn node_name(&self) -> Option<NodeName> {
         self.0.parse().ok()
     }
 }
 
-/// The files of a node.
+/// The paths of a node's files.
 #[derive(Debug, Clone)]
 pub struct NodeFiles(PathBuf);
 
 impl NodeFiles {
-    /// The folder of all.
+    /// Returns the directory that holds all the node's files.
     pub fn directory(&self) -> &Path {
         &self.0
     }
 
-    /// The agent's socket.
+    /// Returns the path of the agent's socket.
     pub fn socket(&self) -> PathBuf {
         self.0.join("tartand.sock")
     }
 
-    /// The agent's configuration.
+    /// Returns the path of the agent's configuration file.
     pub fn config(&self) -> PathBuf {
         self.0.join("tartand.toml")
     }
 
-    /// What the agent says.
+    /// Returns the path of the agent's log.
     pub fn log(&self) -> PathBuf {
         self.0.join(tartan_rpc::LAB_LOG)
     }
 
-    /// The agent's process id.
+    /// Returns the path of the agent's PID file.
     pub fn pid(&self) -> PathBuf {
         self.0.join("tartand.pid")
     }
 
-    /// How often the node's machine was started again.
+    /// Returns the path of the file that counts the node's reboots.
     pub fn boots(&self) -> PathBuf {
         self.0.join("boots")
     }
 
-    /// What the agent keeps over restarts.
+    /// Returns the agent's state directory, which persists across restarts.
     pub fn state(&self) -> PathBuf {
         self.0.join("state")
     }
 
-    /// The CNI configuration.
+    /// Returns the path of the CNI configuration list.
     pub fn conflist(&self) -> PathBuf {
         self.0.join("cni/net.d/10-tartan.conflist")
     }
 
-    /// The folder of CNI plugins.
+    /// Returns the directory of CNI plugins.
     pub fn plugins(&self) -> PathBuf {
         self.0.join("cni/bin")
     }
 }
 
-/// Both kinds of labels have the same text forms.
+/// Implements parsing and formatting for lab names and node names.
 macro_rules! label {
     ($($name:ident, $reserved:expr;)*) => {$(
         impl FromStr for $name {

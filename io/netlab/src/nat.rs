@@ -1,4 +1,5 @@
-//! NAT routers, like those in homes: each has a private link with nodes, masquerades their connections, and accepts none.
+//! Simulates home NAT routers. Each has a private link to its nodes, masquerades their outgoing connections, and drops incoming
+//! ones.
 
 use std::os::fd::AsFd;
 
@@ -16,31 +17,30 @@ use crate::store::LabStore;
 use crate::{fault, wire};
 
 const TABLE: &str = "tartan-lab";
-/// `NF_IP_PRI_NAT_SRC`.
+/// The netfilter priority of source NAT (`NF_IP_PRI_NAT_SRC`).
 const SOURCE_NAT: i32 = 100;
 
 /// A NAT router of a lab.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NatRouter {
-    /// Its name.
     pub name: LabNode,
-    /// Its number among the nodes and routers, which determines its outside address.
+    /// The router's number among all nodes and routers, which determines its external address.
     pub index: u32,
     /// True if each connection gets a random source port. Otherwise a port is kept if it is free.
     pub has_random_ports: bool,
 }
 
-/// The router that a new node should be behind.
+/// The NAT router to place a new node behind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Behind {
-    /// The router's name. It is created with its first node.
+    /// The router's name. The router is created together with its first node.
     pub router: LabNode,
     /// See [`NatRouter::has_random_ports`].
     pub has_random_ports: bool,
 }
 
-/// Records the router in the lab's state. Returns it if it is new and must be created.
+/// Records the router in the lab's state. Returns the router if it is new and must be created.
 pub(crate) fn claim(state: &mut State, behind: &Behind) -> Result<Option<NatRouter>> {
     let (lab, name) = (&state.name, &behind.router);
     if state.store != LabStore::Gossip {
@@ -80,7 +80,7 @@ pub(crate) fn create(state: &State, router: &NatRouter) -> Result<()> {
     nftables.commit(&batch).map_err(refused)
 }
 
-/// Removes the routers that have no node any more.
+/// Removes the NAT routers that no longer have any nodes.
 pub(crate) fn remove_unused(lab: &LabName) -> Result<()> {
     let state = state::load(lab)?;
     let is_used =

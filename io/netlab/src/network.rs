@@ -1,4 +1,4 @@
-//! The ClusterNetwork `default` that a lab applies: the preset, the pools of its families, and what `--set` says.
+//! Builds a lab's `default` ClusterNetwork from the preset, one pool per address family, and the `--set` options.
 
 use anyhow::{Result, bail};
 use serde_json::{Map, Value, json};
@@ -8,18 +8,19 @@ use tartan_objects::object::{self, Object, ObjectError};
 
 use crate::error::Usage;
 
-/// The deepest path that `--set` takes.
+/// Maximum number of keys in the path of a `--set` option.
 const MAX_DEPTH: usize = 8;
 
-/// Builds and checks the object. `settings` are written `key=value`: a path under `spec`, and YAML.
+/// Builds and validates the ClusterNetwork. Each of `settings` is `key=value`, where the key is a dotted path under `spec` and
+/// the value is YAML.
 ///
 /// # Errors
-/// [`Usage`] when a setting is badly written or the object cannot be served.
+/// Returns [`Usage`] if a setting is malformed, or the resulting object is invalid or unsupported.
 pub fn build(preset: &str, families: &[Family], settings: &[String]) -> Result<Object> {
     let mut spec = Map::new();
     spec.insert("preset".into(), preset.into());
     spec.insert("pools".into(), families.iter().map(|family| usual_pool(preset, *family)).collect());
-    // Only the whole has to be right, but a wrong whole is blamed on the setting that it went wrong with.
+    // Only the final object must be valid. If it is not, the error names the setting after which the object stayed invalid.
     let mut result = object(&spec);
     let mut blamed = result.as_ref().is_err().then_some("the lab's ClusterNetwork".to_owned());
     for setting in settings {
@@ -41,7 +42,7 @@ fn object(spec: &Map<String, Value>) -> Result<Object, ObjectError> {
     objects.pop().ok_or(ObjectError::Empty { file: String::new() })
 }
 
-/// What is wrong, without a place in a text that nobody wrote.
+/// Returns the error's message without its position, because the user did not write the generated text that it refers to.
 fn reason(error: &ObjectError) -> String {
     match error {
         ObjectError::Text { reason, .. } => reason.clone(),

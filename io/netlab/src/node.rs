@@ -1,4 +1,4 @@
-//! Nodes that come and go while a lab is up.
+//! Adds, removes and reboots nodes of a running lab.
 
 use anyhow::{Context, Result, anyhow, bail};
 use nix::sys::signal::Signal;
@@ -13,10 +13,10 @@ use crate::state::{self, NodeState, State};
 use crate::wire::Layout;
 use crate::{agent, cni, fault, machine, pod, racks, up, wire};
 
-/// Adds a node, and waits until it and the others have found each other.
+/// Adds a node, and waits until it is connected to all other nodes.
 ///
 /// # Errors
-/// When the name is taken, or the agent does not come up; nothing of the node is left then.
+/// Fails if the name is in use or the agent does not start. The new node is then removed again.
 pub fn add(lab: &LabName, name: &LabNode, behind: Option<&Behind>, programs: &Programs) -> Result<()> {
     require_root()?;
     let (node, new_router) = claim(lab, name, behind)?;
@@ -31,17 +31,17 @@ pub fn add(lab: &LabName, name: &LabNode, behind: Option<&Behind>, programs: &Pr
         .with_context(|| format!("node {name}"))
         .and_then(|()| wait_for_all(&state));
     if made.is_err() {
-        // The first error is the one to tell; `down` finds what this may leave.
+        // Report the original error. `down` removes anything that this cleanup misses.
         clear(lab, name).ok();
     }
     made
 }
 
-/// Removes a node: its pods through the plugin, its agent, its namespace. The store keeps its record until its lease
-/// ends.
+/// Removes a node: deletes its pods through the CNI plugin, stops its agent, and removes its namespace. The store keeps the
+/// node's record until its lease expires.
 ///
 /// # Errors
-/// When there is no such node, or something of it cannot be taken away.
+/// Fails if the node does not exist, or part of it cannot be removed.
 pub fn remove(lab: &LabName, name: &LabNode) -> Result<()> {
     require_root()?;
     let state = state::load(lab)?;
@@ -58,11 +58,11 @@ pub fn remove(lab: &LabName, name: &LabNode) -> Result<()> {
     gather(&format!("node {name} is removed, but with errors"), results)
 }
 
-/// Cuts a node's power and starts it again. Its pods and everything in its kernel are gone, without a DEL; its disk stays. Waits
-/// until all have found each other again.
+/// Simulates a power loss and restart of a node. Its pods and kernel state are lost without a CNI DEL, but its disk is kept.
+/// Waits until all nodes are connected again.
 ///
 /// # Errors
-/// When there is no such node, or it does not come up.
+/// Fails if the node does not exist or does not start.
 pub fn reboot(lab: &LabName, name: &LabNode, programs: &Programs) -> Result<()> {
     require_root()?;
     let state = state::load(lab)?;
@@ -79,7 +79,7 @@ pub fn reboot(lab: &LabName, name: &LabNode, programs: &Programs) -> Result<()> 
         None => wire::unplug(lab, node.index, state.layout())?,
     }
     netns::remove(&netns)?;
-    // What is kept in memory is gone, too.
+    // BPF pins live in memory, so a reboot removes them too.
     remove_folder(&lab.files(name).directory().join(tartan_kernel::PROGRAMS))?;
     machine::reboot(lab, name)?;
     plug(lab, node, state.layout())?;
@@ -87,10 +87,10 @@ pub fn reboot(lab: &LabName, name: &LabNode, programs: &Programs) -> Result<()> 
     wait_for_all(&state::load(lab)?)
 }
 
-/// Waits until every agent that nobody ended is healthy and has all others up.
+/// Waits until every agent that no fault has stopped is healthy, and has all the other running agents up as peers.
 ///
 /// # Errors
-/// When one has ended or is not in time; with the end of its log.
+/// Fails if an agent has exited or is not ready in time. The error includes the end of its log.
 pub fn wait_for_all(state: &State) -> Result<()> {
     let running: Vec<&NodeState> = state.running().collect();
     let all_run = || {
@@ -111,7 +111,7 @@ pub fn wait_for_all(state: &State) -> Result<()> {
     Ok(())
 }
 
-/// Creates a node's namespace, and plugs it into the wire or into its NAT router.
+/// Creates a node's namespace, and connects it to the lab's network or to its NAT router.
 pub(crate) fn plug(lab: &LabName, node: &NodeState, layout: Layout) -> Result<()> {
     match &node.behind {
         Some(router) => wire::plug_behind(lab, node.name.as_str(), node.index, router.as_str(), layout),
@@ -119,7 +119,7 @@ pub(crate) fn plug(lab: &LabName, node: &NodeState, layout: Layout) -> Result<()
     }
 }
 
-/// Records a new node, and returns it with its NAT router if that is new, too.
+/// Records a new node in the lab's state. Returns the node, and its NAT router if that is also new.
 fn claim(lab: &LabName, name: &LabNode, behind: Option<&Behind>) -> Result<(NodeState, Option<NatRouter>)> {
     state::change(lab, |state| {
         if behind.is_some() && state.racks.is_some() {
@@ -136,7 +136,7 @@ fn claim(lab: &LabName, name: &LabNode, behind: Option<&Behind>) -> Result<(Node
     })
 }
 
-/// Ends a node's agent and whatever else runs there, and takes away its namespace and its files.
+/// Stops a node's agent and all its other processes, and removes its namespace and files.
 fn clear(lab: &LabName, name: &LabNode) -> Result<()> {
     let netns = lab.netns(name.as_str());
     let results = [

@@ -1,4 +1,4 @@
-//! Many small pieces of work, some at once.
+//! Runs many small tasks on a limited number of threads.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,10 +6,10 @@ use std::thread;
 
 use anyhow::Result;
 
-/// Does the work of each item, `at_once` at most at a time. Items that are not begun when one fails are left out.
+/// Calls `work` for each item, on at most `at_once` threads. After a failure, items that have not started are skipped.
 ///
 /// # Errors
-/// The first that came.
+/// Returns one of the errors if any item fails.
 pub fn each<T: Send>(items: Vec<T>, at_once: usize, work: impl Fn(T) -> Result<()> + Sync) -> Result<()> {
     let items = Mutex::new(items.into_iter());
     let failed = AtomicBool::new(false);

@@ -1,4 +1,4 @@
-//! Pods of a lab: a namespace, an interface made by the real plugin, and a responder.
+//! Manages the pods of a lab. Each pod has a network namespace, an interface created by the real CNI plugin, and a test server.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read};
@@ -21,37 +21,35 @@ use crate::programs::{Programs, spawn_in};
 use crate::state::{self, MAX_PODS, PodState};
 use crate::{agent, cni, label, process, random, wire};
 
-/// The longest word of a responder about itself.
+/// Maximum length in bytes of the status line that a test server prints at startup.
 const MAX_WORD: u64 = 4096;
-/// How long a pod's interface may take to go, and another node to have the pod's addresses.
+/// Timeouts for moving a pod: for its old interface to disappear, and for the new node to obtain the pod's addresses.
 const GONE: Duration = Duration::from_secs(10);
 const MOVED: Duration = Duration::from_secs(30);
-/// How long until an interface that a node could not make yet is tried again.
+/// Delay before retrying a CNI ADD that failed with "try again later".
 const AGAIN: Duration = Duration::from_millis(200);
 
-/// A pod to be made.
+/// The parameters of a pod to create.
 #[derive(Debug, Clone)]
 pub struct NewPod {
-    /// Its name.
     pub name: PodName,
-    /// The node that it is to be on.
+    /// The node to create the pod on.
     pub node: LabNode,
-    /// The network that it is to be in.
+    /// The network to attach the pod to.
     pub network: NetworkName,
-    /// Its labels.
     pub labels: BTreeMap<String, String>,
 }
 
-/// Makes a pod; one that fails leaves nothing behind.
+/// Creates a pod. If that fails, removes everything that was created for it.
 ///
 /// # Errors
-/// When there is such a pod or no such node, or the plugin refuses.
+/// Fails if the pod already exists, the node does not exist, or the CNI plugin fails.
 pub fn add(lab: &LabName, new: &NewPod, programs: &Programs) -> Result<PodState> {
     let pod = claim(lab, new)?;
     match make(lab, &pod, programs) {
         Ok(pod) => Ok(pod),
         Err(error) => {
-            // The first error is the one to tell; `down` finds what these may leave.
+            // Report the original error. `down` removes anything that this cleanup misses.
             cni::del(lab, &pod).ok();
             clear(lab, &pod.name).ok();
             forget(lab, &pod.name).ok();
@@ -60,10 +58,11 @@ pub fn add(lab: &LabName, new: &NewPod, programs: &Programs) -> Result<PodState>
     }
 }
 
-/// Takes a pod away, through the plugin, and what `lab pod label` wrote about it.
+/// Removes a pod through the CNI plugin, and deletes the labels that `lab pod label` stored for it.
 ///
 /// # Errors
-/// When there is none, or the plugin refuses; the pod is as it was then. When no agent takes back what was written.
+/// Fails if the pod does not exist or the CNI plugin fails, and the pod is then unchanged. Also fails if no agent can delete
+/// the stored labels.
 pub fn remove(lab: &LabName, name: &PodName) -> Result<()> {
     let state = state::load(lab)?;
     let pod = state.pod(name)?;
@@ -76,10 +75,11 @@ pub fn remove(lab: &LabName, name: &PodName) -> Result<()> {
     forget(lab, name)
 }
 
-/// Moves a pod to another node, where it has the same addresses. What runs in it goes on, as if its machine had moved.
+/// Moves a pod to another node and keeps its addresses. The pod's processes keep running, as in a live migration.
 ///
 /// # Errors
-/// When there is no such pod or node, or a plugin refuses. If it is that of the new node, the pod has no interface then.
+/// Fails if the pod or node does not exist, or a CNI plugin fails. If the new node's plugin fails, the pod is left without an
+/// interface.
 pub fn move_to(lab: &LabName, name: &PodName, node: &LabNode) -> Result<PodState> {
     let state = state::load(lab)?;
     let (pod, node) = (state.pod(name)?, state.node(node)?);
@@ -89,14 +89,14 @@ pub fn move_to(lab: &LabName, name: &PodName, node: &LabNode) -> Result<PodState
     let netns = wire::open(&lab.pod_netns(name))?;
     let mac = mac_of(&netns)?.with_context(|| format!("pod {name} has no {}", cni::INTERFACE))?;
     cni::del(lab, pod)?;
-    // The agent removes it a moment later, together with others.
+    // The agent deletes interfaces in batches, shortly after the DEL returns.
     if !process::wait_until(GONE, || matches!(mac_of(&netns), Ok(None))) {
         bail!("pod {name}: its interface on node {} was not removed in time", pod.node);
     }
     let wishes = Wishes { addresses: pod.addresses.clone(), mac: Some(mac) };
     let moved = PodState { node: node.name.clone(), ..pod.clone() };
     let addresses = add_in_time(lab, &moved, &wishes).inspect_err(|_| {
-        // The first error is the one to tell.
+        // Report the original error, not one from this cleanup.
         cni::del(lab, &moved).ok();
     })?;
     let moved = PodState { addresses, ..moved };
@@ -109,20 +109,20 @@ pub fn move_to(lab: &LabName, name: &PodName, node: &LabNode) -> Result<PodState
     Ok(moved)
 }
 
-/// Ends what runs in a pod and takes its namespace away.
+/// Terminates a pod's processes and removes its network namespace.
 ///
 /// # Errors
-/// When something does not end.
+/// Fails if a process does not exit, or the namespace cannot be removed.
 pub fn clear(lab: &LabName, name: &PodName) -> Result<()> {
     let netns = lab.pod_netns(name);
     let ended = end_processes(std::slice::from_ref(&netns));
     gather(&format!("pod {name}"), [ended, netns::remove(&netns).map(drop).map_err(Into::into)])
 }
 
-/// Takes a pod out of the lab's file.
+/// Removes a pod from the lab's state file.
 ///
 /// # Errors
-/// When the file cannot be written.
+/// Fails if the state file cannot be written.
 pub fn forget(lab: &LabName, name: &PodName) -> Result<()> {
     state::change(lab, |state| {
         state.pods.retain(|pod| pod.name != *name);
@@ -130,7 +130,7 @@ pub fn forget(lab: &LabName, name: &PodName) -> Result<()> {
     })
 }
 
-/// Writes the pod down before it is made, so that the name is taken and its container id is never lost.
+/// Records the pod in the lab's state before it is created, so that its name is reserved and its container ID is never lost.
 fn claim(lab: &LabName, new: &NewPod) -> Result<PodState> {
     let pod = PodState {
         name: new.name.clone(),
@@ -168,7 +168,8 @@ fn make(lab: &LabName, pod: &PodState, programs: &Programs) -> Result<PodState> 
     Ok(PodState { addresses, ..pod.clone() })
 }
 
-/// Tries again as runtimes do while the plugin asks for that: other nodes may have to lend the addresses first.
+/// Runs CNI ADD, and retries as runtimes do while the plugin returns "try again later". Other nodes may first have to lend the
+/// addresses to this node.
 fn add_in_time(lab: &LabName, pod: &PodState, wishes: &Wishes) -> Result<Vec<IpAddr>> {
     let deadline = Instant::now() + MOVED;
     loop {
@@ -179,7 +180,7 @@ fn add_in_time(lab: &LabName, pod: &PodState, wishes: &Wishes) -> Result<Vec<IpA
     }
 }
 
-/// The MAC address of a pod's interface; None if it has none.
+/// Returns the MAC address of a pod's interface, or `None` if the pod has no interface.
 fn mac_of(netns: &OwnedFd) -> Result<Option<Mac>> {
     let find = || -> nix::Result<Option<Mac>> {
         let mut own = getifaddrs()?.filter(|link| link.interface_name == cni::INTERFACE);
@@ -188,7 +189,7 @@ fn mac_of(netns: &OwnedFd) -> Result<Option<Mac>> {
     Ok(netns::run_in(netns.as_fd(), find)??)
 }
 
-/// Starts a server in a pod, as `tartan` with these arguments, and waits until it listens.
+/// Runs `tartan` with these arguments as a server in a pod, and waits until it is listening.
 pub(crate) fn start_server(
     netns: BorrowedFd<'_>,
     name: &PodName,

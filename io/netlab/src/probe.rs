@@ -1,4 +1,4 @@
-//! Many questions to responders at once: sockets that do not block, and one loop over all of them.
+//! Sends many probes to the pods' test servers concurrently, with non-blocking sockets and one epoll loop.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -15,30 +15,32 @@ use tartan_kernel::netns;
 
 use crate::matrix::Protocol;
 
-/// How often a question is asked.
+/// Maximum number of attempts for each probe.
 pub(crate) const TRIES: usize = 2;
-/// How long each try waits for answers.
+/// How long each attempt waits for replies.
 const TRY: Duration = Duration::from_millis(450);
-/// How many times as long, where many labs share the machine: the kernel may answer the first ARP request after half a second.
+/// The environment variable with a multiplier for the probe timeout. If many labs share the machine, the kernel may take half a
+/// second to answer the first ARP request.
 const PATIENCE: &str = "TARTAN_LAB_PATIENCE";
-/// The longest answer that is read.
+/// Maximum size of a reply in bytes.
 const MAX_ANSWER: usize = 512;
-/// How many sockets are told of at once.
+/// Maximum number of epoll events read in one call.
 const EVENTS: usize = 256;
 /// ICMP message types (RFC 792, RFC 4443).
 const ECHO_REQUEST: [u8; 2] = [8, 128];
 const ECHO_REPLY: [u8; 2] = [0, 129];
 
-/// One question: does this address answer, and in this name?
+/// A check that an address replies with the expected pod name.
 pub(crate) struct Probe<'a> {
-    /// The namespace that the question is asked from, as a key and as itself.
+    /// The network namespace that the probe is sent from: `source` is a key that identifies it, and `netns` is its file
+    /// descriptor.
     pub(crate) source: usize,
     pub(crate) netns: BorrowedFd<'a>,
-    /// Who is asked.
+    /// The destination address.
     pub(crate) address: SocketAddr,
-    /// What the answer has to begin with.
+    /// The pod name that the reply must start with.
     pub(crate) name: String,
-    /// Whether it was answered.
+    /// True if a valid reply has arrived.
     pub(crate) answered: bool,
     attempts: [Option<Attempt>; TRIES],
 }
@@ -60,7 +62,7 @@ impl<'a> Probe<'a> {
         }
         let mut attempt = Attempt { socket: File::from(socket), received: Vec::new() };
         let sent = match protocol {
-            // The responder speaks first.
+            // With TCP nothing needs to be sent, because the test server sends first.
             Protocol::Tcp => Ok(0),
             Protocol::Udp => attempt.socket.write(b"?"),
             Protocol::Icmp => {
@@ -73,7 +75,7 @@ impl<'a> Probe<'a> {
         }
     }
 
-    /// Reads what has come; an attempt that failed is given up.
+    /// Reads the available data of attempt `number`, and closes the attempt if it has succeeded or failed.
     fn receive(&mut self, number: usize, protocol: Protocol) {
         let Some(slot) = self.attempts.get_mut(number) else { return };
         let Some(attempt) = slot else { return };
@@ -106,17 +108,18 @@ impl Attempt {
     }
 }
 
-/// Asks all questions at once, each twice at most, and waits for the answers: 0.9 s and the time to send.
+/// Sends all probes concurrently, with up to two attempts each, and waits for the replies. By default this takes at most 0.9 s
+/// plus the time to send.
 ///
 /// # Errors
-/// When a namespace cannot be entered, or there are too few descriptors for all the sockets.
+/// Fails if a namespace cannot be entered, or there are too few file descriptors for the sockets.
 pub(crate) fn ask(probes: &mut [Probe<'_>], protocol: Protocol) -> Result<()> {
     let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
     for number in 0..TRIES {
         send(probes, number, protocol, &epoll)?;
         listen(probes, protocol, &epoll)?;
     }
-    // The sockets make room for the next questions.
+    // Close the sockets to free file descriptors for the next batch of probes.
     probes.iter_mut().for_each(|probe| probe.attempts = [const { None }; TRIES]);
     Ok(())
 }
@@ -149,7 +152,7 @@ fn listen(probes: &mut [Probe<'_>], protocol: Protocol, epoll: &Epoll) -> Result
         for event in events.iter().take(count) {
             let key = event.data() as usize;
             if let Some(probe) = probes.get_mut(key / TRIES) {
-                // Closing a socket takes it out of the loop as well.
+                // This may close the socket, which also removes it from the epoll set.
                 probe.receive(key % TRIES, protocol);
             }
         }
@@ -157,7 +160,7 @@ fn listen(probes: &mut [Probe<'_>], protocol: Protocol, epoll: &Epoll) -> Result
     Ok(())
 }
 
-/// A socket for each question that is not answered, with its position, made in the namespace that it is asked from.
+/// Creates a socket for each unanswered probe, in the probe's source namespace. Returns each socket with its probe's index.
 fn sockets(probes: &[Probe<'_>], protocol: Protocol) -> Result<Vec<(usize, OwnedFd)>> {
     let mut sources: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
     for (position, probe) in probes.iter().enumerate().filter(|(_, probe)| !probe.answered) {
@@ -188,7 +191,7 @@ fn open(address: IpAddr, protocol: Protocol) -> io::Result<OwnedFd> {
     Ok(socket(family, kind, SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC, protocol)?)
 }
 
-/// Whether an answer is whole and in this name.
+/// Returns true if `answer` contains a complete first line that starts with the word `name`.
 fn names(answer: &[u8], name: &str) -> bool {
     let line = answer.split_inclusive(|byte| *byte == b'\n').next().unwrap_or_default();
     line.ends_with(b"\n") && line.split(|byte| *byte == b' ').next() == Some(name.as_bytes())
@@ -198,7 +201,7 @@ fn echo_request(address: IpAddr, [high, low]: [u8; 2]) -> [u8; 8] {
     let [kind_v4, kind_v6] = ECHO_REQUEST;
     let kind = if address.is_ipv4() { kind_v4 } else { kind_v6 };
     let [id_high, id_low] = identifier();
-    // The kernel fills in the checksum of ICMPv6 (RFC 3542, section 3.1), not that of ICMP (RFC 1071).
+    // The kernel computes the checksum for ICMPv6 (RFC 3542, section 3.1), but not for ICMP (RFC 1071).
     let words = [[kind, 0], [id_high, id_low], [high, low]].map(u16::from_be_bytes);
     let sum: u32 = words.into_iter().map(u32::from).sum();
     let folded = (sum & 0xffff) + (sum >> 16);
@@ -206,7 +209,8 @@ fn echo_request(address: IpAddr, [high, low]: [u8; 2]) -> [u8; 8] {
     [kind, 0, sum_high, sum_low, id_high, id_low, high, low]
 }
 
-/// What a raw socket of IPv4 receives begins with the IP header (raw(7)).
+/// Returns true if `packet` is the reply to this process's echo request with this sequence number. Packets from a raw IPv4
+/// socket start with the IP header (raw(7)).
 fn is_echo_reply(address: IpAddr, packet: &[u8], sequence: [u8; 2]) -> bool {
     let [kind_v4, kind_v6] = ECHO_REPLY;
     let (message, kind) = match (address, packet.first()) {
@@ -220,8 +224,8 @@ fn is_echo_reply(address: IpAddr, packet: &[u8], sequence: [u8; 2]) -> bool {
     *found == kind && [*id_high, *id_low] == [high, low] && [*sequence_high, *sequence_low] == sequence
 }
 
-/// Tells our echo requests from those of others.
-/// Tells the probes of this process apart: before it is connected, a raw socket hears the answers to all of them.
+/// Returns the ICMP sequence number for a socket. It distinguishes the probes of this process, because a raw socket receives
+/// the replies to all of them until it is connected.
 fn sequence(socket: &File) -> [u8; 2] {
     (socket.as_raw_fd() as u16).to_be_bytes()
 }

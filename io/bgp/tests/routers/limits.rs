@@ -1,4 +1,4 @@
-//! Limits of prefixes, here and at BIRD and FRR: who breaks one is told so, and loses the session.
+//! Tests prefix limits in the speaker, BIRD and FRR. A peer that exceeds a limit gets a notification and loses the session.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -20,11 +20,12 @@ fn too_many_prefixes_end_a_session() {
     with_both_kinds(announce_too_much);
 }
 
-/// The speaker in the first namespace takes no prefix, and the routers take two of the one in the fourth.
+/// Exceeds prefix limits in both directions. The speaker in namespace 1 accepts no prefixes from the routers. The routers
+/// accept only two prefixes from the speaker in namespace 4, which announces more.
 fn announce_too_much(kind: Kind) {
     let (lan, folders) = (Lan::new(&format!("mp-{kind}"), 4), [(); 2].map(|()| tempdir().unwrap()));
     let speak = |number, max_prefixes, own: Vec<Cidr>| {
-        // Another attempt to connect would have another error.
+        // The speaker is passive, because a new connection attempt would overwrite the session's last error.
         let peer = PeerConfig { is_passive: true, ..PeerConfig::new(kind.router_as, max_prefixes) };
         let peers = [2, 3].into_iter().flat_map(|router| sessions(router, &peer)).collect();
         let own = own.into_iter().map(|prefix| (prefix, Vec::new())).collect();
@@ -47,7 +48,7 @@ fn announce_too_much(kind: Kind) {
     wait_until_refused(&chatty, "the peer ended the session: too many prefixes");
 }
 
-/// Waits until this was the reason at each of the four sessions once.
+/// Waits until each of the four sessions has reported `reason` as its last error at least once.
 fn wait_until_refused(speaker: &Speaker, reason: &str) {
     let mut refused: BTreeSet<IpAddr> = BTreeSet::new();
     wait_until(reason, PATIENCE, || {

@@ -1,11 +1,11 @@
-//! The speaker with real routers, in network namespaces. Each capability is shown with two of BIRD, FRR, GoBGP and ExaBGP,
-//! if as many have it, and in both families.
+//! Tests the BGP speaker against real routers in network namespaces. Each capability is tested in both address families, and
+//! with two of BIRD, FRR, GoBGP and ExaBGP if two of them support it.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests panic on unexpected results"
 )]
 
 mod collisions;
@@ -39,12 +39,12 @@ use daemons::{Bird, Daemon, ask_frr, bird_config, frr_config, frr_routes, start_
 use kind::{Kind, with_both_kinds};
 use lan::{Lan, Speaker, addresses, prefixes, sessions};
 
-/// How soon BFD has to notice a router that hangs. It takes a second, and BGP alone the hold time of 9 s.
+/// Maximum time for BFD to detect a hung router. BFD takes about 1 s, whereas BGP alone takes the hold time of 9 s.
 const NOTICED: Duration = Duration::from_secs(3);
-/// BIRD announces its static routes, and takes all.
+/// BIRD channel options that export the static routes and import all routes.
 const CHANNEL: &str = "import all; export where source = RTS_STATIC; next hop self;";
 
-/// What one side asks of the other's packets.
+/// The security settings of one side of a session: TCP MD5 password and TTL security.
 #[derive(Debug, Clone, Copy, Default)]
 struct Security {
     password: Option<&'static str>,
@@ -54,20 +54,20 @@ struct Security {
 const BOTH: Security = Security { password: Some("s3cret"), ttl: true };
 
 impl Security {
-    /// As options of a session in BIRD.
+    /// Returns the settings as BIRD session options.
     fn of_bird(self) -> String {
         let password = self.password.map(|password| format!("password \"{password}\"; "));
         password.unwrap_or_default() + if self.ttl { "ttl security on;" } else { "" }
     }
 
-    /// As settings of a neighbor in FRR.
+    /// Returns the settings as FRR neighbor settings.
     fn of_frr(self) -> Vec<String> {
         let password = self.password.map(|password| format!("password {password}"));
         password.into_iter().chain(self.ttl.then(|| "ttl-security hops 1".into())).collect()
     }
 }
 
-/// A session with the router in each family, which BFD watches, and the speaker's own prefixes.
+/// Returns the speaker's configuration: its own prefixes, and a BFD-monitored session with the router in each family.
 fn desired(kind: Kind, security: Security) -> Desired {
     let peer = PeerConfig {
         password: security.password.and_then(|password| Password::new(password.as_bytes())),
@@ -82,7 +82,7 @@ fn desired(kind: Kind, security: Security) -> Desired {
     }
 }
 
-/// Each side has to get the two prefixes of the other. `shown` asks the router for its routes.
+/// Asserts that the speaker and the router each learn the other's two prefixes. `shown` returns the router's routes.
 fn assert_exchanged(mut speaker: Speaker, mut shown: impl FnMut() -> String) {
     wait_until("the router's routes are known", PATIENCE, || speaker.count_known(2) == 2);
     wait_until("the router knows the speaker's routes", PATIENCE, || {
@@ -94,10 +94,10 @@ fn assert_exchanged(mut speaker: Speaker, mut shown: impl FnMut() -> String) {
         peers.iter().all(|peer| peer.state == State::Established && peer.received == 1)
     });
     speaker.server.leave();
-    wait_until("the router has forgotten them", PATIENCE, || !shown().contains("10.1.0.0/24"));
+    wait_until("the router has removed the speaker's routes", PATIENCE, || !shown().contains("10.1.0.0/24"));
 }
 
-/// A router that hangs loses its routes at once, and gets them back when it goes on.
+/// Asserts that the routes of a hung router are removed promptly, and are learned again when the router resumes.
 fn assert_noticed(mut speaker: Speaker, daemons: &[&Daemon]) {
     wait_until("BFD is up", PATIENCE, || {
         let states = speaker.server.bfd_states().unwrap().into_values();
@@ -109,11 +109,11 @@ fn assert_noticed(mut speaker: Speaker, daemons: &[&Daemon]) {
     std::thread::sleep(Duration::from_millis(1100));
     daemons.iter().for_each(|daemon| daemon.signal(Signal::SIGSTOP));
     let start = Instant::now();
-    wait_until("its routes are gone", PATIENCE, || speaker.count_known(2) == 0);
+    wait_until("the router's routes are removed", PATIENCE, || speaker.count_known(2) == 0);
     let time = start.elapsed();
     daemons.iter().for_each(|daemon| daemon.signal(Signal::SIGCONT));
     assert!(time < NOTICED, "{time:?}");
-    wait_until("its routes are back", PATIENCE, || speaker.count_known(2) == 2);
+    wait_until("the router's routes are learned again", PATIENCE, || speaker.count_known(2) == 2);
 }
 
 #[test]
@@ -133,13 +133,13 @@ fn frr_that_hangs() {
         let start = |name: &str, config: &str, options: &[&str]| {
             start_frr(&lan, 2, folder.path(), name, config, options)
         };
-        // The others talk to each other through zebra, and look for it again after 10 s only.
+        // The other FRR daemons communicate through zebra. Start it first, because they wait 10 s before they retry connecting.
         let _zebra = start("zebra", "hostname zebra\n", &[]);
         let control = folder.path().join("bfdd.sock").display().to_string();
         let bfdd = start("bfdd", "hostname bfdd\n", &["--bfdctl", &control]);
         let bgpd = start("bgpd", &frr_config(2, kind, &[1], &[], false), &[]);
         let mut speaker = lan.speak(1, desired(kind, Security::default()));
-        // FRR would begin BFD anew when the sessions are up.
+        // Enable BFD only after the BGP sessions are up. Otherwise FRR would restart BFD when they come up.
         wait_until("the router's routes are known", PATIENCE, || speaker.count_known(2) == 2);
         let in_bgp = format!("router bgp {}", kind.router_as);
         let watch = addresses(1).map(|own| format!("neighbor {own} bfd"));
@@ -170,7 +170,8 @@ fn frr_with_a_password_and_ttl_security() {
     });
 }
 
-/// The kernels drop each other's packets without an answer. A new password is used at once.
+/// With mismatched settings the kernels silently drop each other's packets, so the speaker must report the likely cause. A
+/// changed password takes effect immediately.
 #[test]
 fn settings_that_do_not_fit_are_told() {
     let (lan, folder) = (Lan::new("no", 2), tempfile::tempdir().unwrap());

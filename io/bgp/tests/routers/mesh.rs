@@ -1,4 +1,4 @@
-//! A cluster's full mesh: how soon all nodes know each other's routes.
+//! Tests how quickly all nodes of a full mesh learn each other's routes.
 
 use std::time::{Duration, Instant};
 
@@ -11,12 +11,12 @@ use tartan_testkit::wait_until;
 use crate::lan::{Lan, OWN_AS, Speaker, addresses, prefixes};
 
 const NODES: u8 = 50;
-/// From the start of the first one to the last route.
+/// Maximum time from the start of the first speaker until all routes are learned.
 const CONVERGED: Duration = Duration::from_secs(10);
 
 #[test]
 fn fifty_nodes_know_all_routes_within_ten_seconds() {
-    // Each of the 1225 connections has both its ends in this process.
+    // Raise the open file limit: both ends of all 1225 connections are in this process.
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, most, most).unwrap();
     let lan = Lan::in_one("fm", NODES);

@@ -1,4 +1,5 @@
-//! Both families in one session. By IPv6 the speaker has no IPv4 address: IPv4 routes have next hops of IPv6 (RFC 8950).
+//! Tests sessions that carry both address families. In the session over IPv6 the speaker has no IPv4 address, so IPv4 routes
+//! have IPv6 next hops (RFC 8950).
 
 use std::collections::BTreeSet;
 
@@ -24,7 +25,7 @@ fn exchange_by_ipv4(kind: Kind) {
     let [own, _] = addresses(1);
     let channel = format!("ipv6 {{ {CHANNEL} }};");
     let bird = Bird::start(&lan, in_bird, &bird_config(kind, &[1], &channel, CHANNEL));
-    // It tells bgpd the router's IPv6 address.
+    // zebra provides the router's IPv6 address to bgpd.
     let _zebra = start_frr(&lan, 3, in_frr, "zebra", "hostname zebra\n", &[]);
     let more = format!(
         "router bgp {}\n address-family ipv6 unicast\n  neighbor {own} activate\n exit-address-family\n",
@@ -43,7 +44,7 @@ fn exchange_by_ipv4(kind: Kind) {
     }
     let has_own = |shown: &str| prefixes(1).iter().all(|prefix| shown.contains(&prefix.to_string()));
     wait_until("BIRD knows the speaker's routes", PATIENCE, || has_own(&bird.routes()));
-    wait_until("FRR knows them", PATIENCE, || has_own(&frr_routes(in_frr)));
+    wait_until("FRR knows the speaker's routes", PATIENCE, || has_own(&frr_routes(in_frr)));
 }
 
 #[test]
@@ -72,7 +73,7 @@ fn exchange_by_ipv6(kind: Kind) {
     let mut speaker = lan.start(1, by_ipv6, false, desired);
     for number in [2, 3] {
         let next_hops = BTreeSet::from([addresses(number)[1]]);
-        wait_until(&format!("both routes of router {number} go by IPv6"), PATIENCE, || {
+        wait_until(&format!("both routes of router {number} have an IPv6 next hop"), PATIENCE, || {
             prefixes(number).iter().all(|prefix| speaker.next_hops(prefix) == next_hops)
         });
     }
@@ -80,7 +81,7 @@ fn exchange_by_ipv6(kind: Kind) {
     wait_until("BIRD knows the speaker's route", PATIENCE, || {
         bird.ask(&["show", "route", &prefix, "all"]).contains(&format!("BGP.next_hop: {own}"))
     });
-    wait_until("FRR knows it", PATIENCE, || {
+    wait_until("FRR knows the speaker's route", PATIENCE, || {
         let shown = ask_frr(in_frr, &[&format!("show bgp ipv4 unicast {prefix} json")]);
         shown.contains(&format!("\"ip\":\"{own}\""))
     });

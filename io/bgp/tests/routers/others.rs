@@ -1,4 +1,4 @@
-//! GoBGP and ExaBGP in a namespace, with a session of each family with the speaker in the first one.
+//! Helpers that run GoBGP and ExaBGP in a namespace, with one session per address family to the speaker in namespace 1.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,11 +12,11 @@ use crate::daemons::Daemon;
 use crate::kind::Kind;
 use crate::lan::{Lan, addresses, prefixes};
 
-/// The communities of the routers' own prefixes, as both read them.
+/// The communities of the routers' own prefixes, in a syntax that both GoBGP and ExaBGP accept.
 const COMMUNITY: &str = "65000:7";
 const LARGE_COMMUNITY: &str = "4200000000:1:2";
 
-/// Starts GoBGP, and has it announce the prefixes of its namespace. If it is to call itself, it does so after 5 s only.
+/// Starts GoBGP and makes it announce the prefixes of its namespace. If it is not passive, it first connects after 5 s.
 pub(crate) fn start_gobgp(lan: &Lan, number: u8, folder: &Path, kind: Kind, is_passive: bool) -> Daemon {
     let Kind { own_as, router_as } = kind;
     let [router_id, _] = addresses(number);
@@ -37,14 +37,14 @@ pub(crate) fn start_gobgp(lan: &Lan, number: u8, folder: &Path, kind: Kind, is_p
         let (family, prefix) = (family.to_string(), prefix.to_string());
         let tags = ["community", COMMUNITY, "large-community", LARGE_COMMUNITY];
         let words = [&["gobgp", "global", "rib", "add", "-a", &family, &prefix][..], &tags].concat();
-        wait_until("GoBGP takes a route", PATIENCE, || {
+        wait_until("GoBGP accepts a route", PATIENCE, || {
             lan.command(number, &words).output().unwrap().status.success()
         });
     }
     daemon
 }
 
-/// The routes of the GoBGP in a namespace.
+/// Returns the routes of the GoBGP instance in namespace `number`, as text.
 pub(crate) fn gobgp_routes(lan: &Lan, number: u8) -> String {
     let show = |family: Family| {
         let family = family.to_string();
@@ -54,7 +54,7 @@ pub(crate) fn gobgp_routes(lan: &Lan, number: u8) -> String {
     Family::ALL.map(show).concat()
 }
 
-/// Starts ExaBGP, and has it announce the prefixes of its namespace.
+/// Starts ExaBGP and makes it announce the prefixes of its namespace.
 pub(crate) fn start_exabgp(lan: &Lan, number: u8, folder: &Path, kind: Kind) -> Daemon {
     let Kind { own_as, router_as } = kind;
     let file = heard(folder).display().to_string();
@@ -72,12 +72,13 @@ pub(crate) fn start_exabgp(lan: &Lan, number: u8, folder: &Path, kind: Kind) -> 
     let path = folder.join("exabgp.conf").display().to_string();
     fs::write(&path, config).unwrap();
     let mut command = lan.command(number, &["exabgp", &path]);
-    // It would ask for rights that root has, write to the system's log, and wait for an answer from the ear.
+    // By default, ExaBGP would drop the root privileges that it needs, log to syslog, and send acknowledgments to the API
+    // process `ear`, which only records updates.
     command.env("exabgp.daemon.user", "root").env("exabgp.log.destination", "stdout");
     Daemon::start(command.env("exabgp.api.ack", "false").stdout(Stdio::null()))
 }
 
-/// All updates that the ExaBGP with this folder has received.
+/// Returns all updates received by the ExaBGP instance that was started with `folder`.
 pub(crate) fn exabgp_updates(folder: &Path) -> String {
     fs::read_to_string(heard(folder)).unwrap_or_default()
 }

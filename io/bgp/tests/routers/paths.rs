@@ -1,4 +1,5 @@
-//! Several paths of one peer to a prefix (RFC 7911): from BIRD, which has two itself, and from FRR, which passes them on.
+//! Tests receiving several paths to one prefix from one peer (ADD-PATH, RFC 7911). BIRD originates two paths itself, and FRR
+//! forwards the paths of two other speakers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,19 +15,19 @@ use crate::daemons::{Bird, bird_config, frr_config, start_frr};
 use crate::kind::{Kind, with_both_kinds};
 use crate::lan::{Lan, Speaker, addresses, prefixes, sessions};
 
-/// Those that lead to the shared prefixes.
+/// The numbers of the namespaces that are next hops for the shared prefixes.
 const NEXT_HOPS: [u8; 2] = [3, 4];
 
-/// A prefix of each family that several routers lead to.
+/// Returns one prefix per family that is reachable through several routers.
 pub(crate) fn shared() -> [Cidr; 2] {
     prefixes(8)
 }
 
-/// Waits until the shared prefixes are reached by these routers, and no others.
+/// Waits until the next hops of the shared prefixes are exactly the routers with these numbers.
 pub(crate) fn wait_until_reached_by(speaker: &mut Speaker, numbers: &[u8]) {
     for (family, prefix) in shared().into_iter().enumerate() {
         let next_hops: BTreeSet<IpAddr> = numbers.iter().map(|number| addresses(*number)[family]).collect();
-        let what = format!("{prefix} is reached by {next_hops:?}");
+        let what = format!("{prefix} has the next hops {next_hops:?}");
         wait_until(&what, PATIENCE, || speaker.next_hops(&prefix) == next_hops);
     }
 }
@@ -64,11 +65,12 @@ fn frr_passes_both_on() {
 
 fn pass_on_by_frr(kind: Kind) {
     let (lan, folder) = (Lan::new(&format!("pf-{kind}"), 4), tempdir().unwrap());
-    // It tells bgpd which next hops can be reached.
+    // zebra reports to bgpd which next hops are reachable.
     let _zebra = start_frr(&lan, 2, folder.path(), "zebra", "hostname zebra\n", &[]);
     let mut config = frr_config(2, kind, &[1, 3, 4], &[], kind.is_internal());
     config += &format!("router bgp {}\n", kind.router_as);
-    // External speakers would take each other's routes for loops, as all are of one AS. The next hops tell the paths apart.
+    // With eBGP, the speakers would reject each other's routes as loops, because they share one AS. The next hops must stay
+    // unchanged, because they distinguish the paths.
     let settings: &[&str] =
         if kind.is_internal() { &[] } else { &["as-override", "attribute-unchanged next-hop"] };
     for (family, neighbor) in Family::ALL.into_iter().zip(addresses(1)) {

@@ -21,7 +21,7 @@ use crate::others::{start_exabgp, start_gobgp};
 
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../core/bgp/tests/recorded");
 
-/// A router in the second namespace, and a speaker that writes down what it does.
+/// A test setup with a router in namespace 2, and a speaker that records its sessions with the router.
 struct Recorder {
     lan: Lan,
     folder: TempDir,
@@ -45,9 +45,9 @@ impl Recorder {
         });
     }
 
-    /// Goes on until each session had two keepalives by time, ends the router, and writes the file.
+    /// Runs until each session has had two periodic keepalives, then stops the router and writes the recording to a file.
     fn finish(mut self, name: &str, router: &Daemon, version: &str) {
-        wait_until("keepalives have come", PATIENCE, || {
+        wait_until("keepalives have arrived", PATIENCE, || {
             self.driver.step();
             self.driver.recording.matches(" Keepalive").count() >= 6
         });

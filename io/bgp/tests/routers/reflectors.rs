@@ -1,4 +1,4 @@
-//! Route reflectors (RFC 4456): the speaker as one, and as a client of BIRD and FRR. All are of one AS.
+//! Tests route reflection (RFC 4456), with the speaker as a reflector and as a client of BIRD and FRR. All are in one AS.
 
 use crate::daemons::PATIENCE;
 use tartan_bgp::{Export, PeerConfig};
@@ -10,8 +10,8 @@ use crate::daemons::{Bird, bird_config, frr_config, frr_routes, start_frr};
 use crate::kind::Kind;
 use crate::lan::{Lan, OWN_AS, addresses, prefixes, sessions};
 
-/// Two speakers have a session with the router in the second namespace only. Each has to learn the other's prefixes, with
-/// the other as next hop.
+/// Starts two speakers that peer only with the router in namespace 2. Asserts that each learns the other's prefixes, with the
+/// other speaker as the next hop.
 fn assert_reflected(lan: &Lan) {
     let mut speakers = [1, 3].map(|number| {
         let own = prefixes(number).map(|prefix| (prefix, Vec::new())).into();
@@ -34,7 +34,7 @@ fn bird_reflects() {
 #[test]
 fn frr_reflects() {
     let (lan, folder) = (Lan::new("fr", 3), tempfile::tempdir().unwrap());
-    // It tells bgpd which next hops can be reached.
+    // zebra reports to bgpd which next hops are reachable.
     let _zebra = start_frr(&lan, 2, folder.path(), "zebra", "hostname zebra\n", &[]);
     let config = frr_config(2, Kind::INTERNAL, &[1, 3], &[], true);
     let _bgpd = start_frr(&lan, 2, folder.path(), "bgpd", &config, &[]);
@@ -51,7 +51,7 @@ fn the_speaker_reflects_for_bird_and_frr() {
     let client = PeerConfig { is_client: true, advertise: Export::All, ..PeerConfig::new(OWN_AS, 100) };
     let peers = [2, 3].into_iter().flat_map(|number| sessions(number, &client)).collect();
     let _speaker = lan.speak(1, Desired { peers, ..Desired::default() });
-    // The prefixes and next hops of the other one.
+    // True if `routes` contains the prefixes and next hops of router `number`.
     let shows = |routes: &str, number: u8| {
         let words = prefixes(number).map(|prefix| prefix.to_string());
         let next_hops = addresses(number).map(|address| address.to_string());

@@ -1,4 +1,5 @@
-//! Restarts, and what they cost: BIRD and FRR with graceful restart (RFC 4724), and FRR's notifications (RFC 8538).
+//! Tests which routes survive restarts and resets: graceful restart with BIRD and FRR (RFC 4724), and graceful notifications
+//! and hard resets with FRR (RFC 8538).
 
 use crate::daemons::PATIENCE;
 use tartan_bgp::{PeerConfig, State};
@@ -11,7 +12,7 @@ use crate::daemons::{Bird, ask_frr, bird_config, frr_config, frr_routes, start_f
 use crate::kind::{Kind, with_both_kinds};
 use crate::lan::{Lan, Speaker, config, prefixes, sessions};
 
-/// Sessions with BIRD in the second namespace, and with FRR in the third.
+/// Returns the speaker's configuration, with sessions to BIRD in namespace 2 and FRR in namespace 3.
 fn desired(kind: Kind) -> Desired {
     let peer = PeerConfig { restart_time: Some(120), ..PeerConfig::new(kind.router_as, 100) };
     Desired {
@@ -29,7 +30,7 @@ fn wait_until_up(speaker: &mut Speaker) {
     wait_until("all routes are known", PATIENCE, || speaker.count_known(2) + speaker.count_known(3) == 4);
 }
 
-/// Waits until a router has announced both its routes since it was asked how often it had.
+/// Waits until a router has announced both its routes again. `before` holds the earlier announcement count of each route.
 fn wait_until_repeated(speaker: &mut Speaker, number: u8, before: [usize; 2]) {
     wait_until(&format!("router {number} has announced its routes again"), PATIENCE, || {
         speaker.reported(number).into_iter().zip(before).all(|(now, before)| now > before)
@@ -46,8 +47,8 @@ fn restart_and_reset(kind: Kind) {
     let [in_bird, in_frr] = folders.each_ref().map(|folder| folder.path());
     let bird = bird_config(kind, &[1], "graceful restart on;", CHANNEL);
     let in_bgp = format!("router bgp {}", kind.router_as);
-    // FRR takes this only before it has neighbors. Without the third line its routes would be gone when it is back, and
-    // without the last one each reset would be a hard one.
+    // FRR accepts these settings only before neighbors are configured. Without `preserve-fw-state`, its routes would be removed
+    // when it reconnects. Without the last line, every reset would be a hard reset.
     let restart = format!(
         "{in_bgp}\n bgp graceful-restart\n bgp graceful-restart preserve-fw-state\n \
          no bgp hard-administrative-reset\n"
@@ -58,7 +59,7 @@ fn restart_and_reset(kind: Kind) {
         (bird, start_frr(&lan, 3, in_frr, "bgpd", &bgpd, &["-Z"]))
     };
 
-    // The routers are killed, and come back.
+    // Kill and restart the routers.
     let routers = start(&[]);
     let mut speaker = lan.start(1, config(1), false, desired(kind));
     wait_until_up(&mut speaker);
@@ -76,7 +77,7 @@ fn restart_and_reset(kind: Kind) {
     wait_until_up(&mut speaker);
     assert!(speaker.take_lost().is_empty());
 
-    // The speaker ends without a word, and comes back.
+    // Stop the speaker without a notification, and restart it.
     let has_routes = || {
         let shown = [bird.routes(), frr_routes(in_frr)];
         shown.iter().all(|shown| prefixes(1).iter().all(|prefix| shown.contains(&prefix.to_string())))
@@ -87,12 +88,13 @@ fn restart_and_reset(kind: Kind) {
         let is_up = ask_frr(in_frr, &["show bgp summary json"]).contains("\"state\":\"Established\"");
         !is_up && !bird.ask(&["show", "protocols"]).contains("Established")
     });
-    assert!(has_routes(), "while the speaker is away");
+    assert!(has_routes(), "while the speaker is down");
     let mut speaker = lan.start(1, config(1), true, desired(kind));
     wait_until_up(&mut speaker);
-    assert!(has_routes(), "when it is back");
+    assert!(has_routes(), "after the speaker has restarted");
 
-    // FRR resets its sessions, first as both sides allow it by their N bits, then so that routes go.
+    // FRR resets its sessions twice: first gracefully, which both sides allow with the N bit, then with a hard reset, which
+    // removes the routes.
     speaker.take_lost();
     let before = speaker.reported(3);
     ask_frr(in_frr, &["clear bgp *"]);
@@ -101,7 +103,7 @@ fn restart_and_reset(kind: Kind) {
     ask_frr(in_frr, &["configure terminal", &in_bgp, "bgp hard-administrative-reset"]);
     ask_frr(in_frr, &["clear bgp *"]);
     let mut lost = speaker.take_lost();
-    wait_until("its routes are gone for a moment", PATIENCE, || {
+    wait_until("FRR's routes are removed temporarily", PATIENCE, || {
         lost.append(&mut speaker.take_lost());
         prefixes(3).iter().all(|prefix| lost.contains(prefix))
     });

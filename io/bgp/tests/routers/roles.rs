@@ -1,4 +1,4 @@
-//! Roles (RFC 9234): BIRD and FRR are providers, and want to hear from the speaker that it is their customer.
+//! Tests BGP roles (RFC 9234). BIRD and FRR are providers, and require the speaker to announce the customer role.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -17,7 +17,7 @@ use crate::lan::{Lan, prefixes, sessions};
 const ROUTER_AS: u32 = Kind::EXTERNAL.router_as;
 
 fn desired(role: Role) -> Desired {
-    // Another attempt to connect would have another error.
+    // The speaker is passive, because a new connection attempt would overwrite the session's last error.
     let peer = PeerConfig { role: Some(role), is_passive: true, ..PeerConfig::new(ROUTER_AS, 100) };
     Desired {
         peers: [2, 3].into_iter().flat_map(|number| sessions(number, &peer)).collect(),

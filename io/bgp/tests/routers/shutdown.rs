@@ -1,4 +1,4 @@
-//! Routers that are about to leave, and say so (RFC 8326): BIRD by its configuration, and FRR by a command.
+//! Tests graceful shutdown (RFC 8326), which BIRD signals through its configuration and FRR through a command.
 
 use std::fs;
 
@@ -13,7 +13,7 @@ use crate::kind::{Kind, with_both_kinds};
 use crate::lan::{Lan, sessions};
 use crate::paths::{shared, wait_until_reached_by};
 
-/// BIRD announces the shared prefixes with this community.
+/// Returns a BIRD configuration that announces the shared prefixes with `community`.
 fn bird(kind: Kind, community: &str) -> String {
     let mut config = bird_config(kind, &[1], "", CHANNEL);
     for (family, prefix) in Family::ALL.into_iter().zip(shared()) {

@@ -1,4 +1,4 @@
-//! The demo's DNS server, which knows one name, and its client.
+//! The demo's DNS client, and a DNS server that resolves a single name.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
@@ -21,7 +21,7 @@ pub(super) fn serve(socket: &UdpSocket) {
     }
 }
 
-/// Answers a query for [`API_NAME`] with an address of the lab's outside host, and any other with no record.
+/// Answers a query for [`API_NAME`] with an address of the lab's outside host. Other queries get an empty answer.
 fn answer(query: &[u8]) -> Option<Vec<u8>> {
     let mut message = Message::from_vec(query).ok()?;
     let question = message.queries.first()?;
@@ -36,7 +36,7 @@ fn answer(query: &[u8]) -> Option<Vec<u8>> {
     message.to_vec().ok()
 }
 
-/// Returns a name's address in the family of the server.
+/// Resolves `name` through `server`, to an address in the same family as `server`.
 pub(super) fn look_up(server: IpAddr, name: &str) -> Option<IpAddr> {
     let mut query = Message::new(0, MessageType::Query, OpCode::Query);
     query

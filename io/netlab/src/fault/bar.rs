@@ -1,32 +1,32 @@
-//! What faults mean on the wire: who may not send what to whom.
+//! Translates faults into the traffic that must be dropped between nodes.
 
 use super::kind::{End, Fault, Pair};
 
-/// Something that does not pass.
+/// Traffic that a fault drops in one direction, or between all nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Bar<'a> {
-    /// From whom to whom; None between any two nodes.
+    /// The sender and the receiver, or `None` for traffic between any two nodes.
     pub(super) way: Option<(&'a End, &'a End)>,
-    /// What.
+    /// The packets to drop.
     pub(super) what: What,
 }
 
-/// What does not pass.
+/// The kind of packets that a fault drops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum What {
     /// Every frame.
     Everything,
-    /// Every IP packet, but neighbor discovery.
+    /// Every IP packet except IPv6 neighbor discovery.
     Packets,
     /// UDP datagrams to this port.
     Udp(u16),
-    /// IP packets of more bytes.
+    /// IP packets longer than this number of bytes.
     LongerThan(u16),
-    /// So many frames of a hundred.
+    /// This percentage of frames, chosen at random.
     Percent(u8),
 }
 
-/// What a fault bars.
+/// Returns the traffic that a fault drops.
 pub(super) fn bars(fault: &Fault) -> Vec<Bar<'_>> {
     match fault {
         Fault::Partition(pair) => both_ways(pair, What::Everything),

@@ -1,4 +1,4 @@
-//! What a fault is, in the words of the command line.
+//! The kinds of fault, and their command-line syntax.
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,79 +13,76 @@ use crate::state::State;
 /// The smallest MTU of a link that carries IPv4, in bytes (RFC 791, section 3.2).
 const MIN_SIZE: u16 = 68;
 
-/// A fault that was put in.
+/// A fault that is injected into a lab.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum Fault {
-    /// Nothing passes between the two.
+    /// Drops all frames between the two ends.
     Partition(Pair),
-    /// No IP packet passes from the first to the second, but what finds neighbors (ARP, ND): the other way works on.
+    /// Drops IP packets from the first end to the second. ARP and neighbor discovery still pass, so the other direction keeps
+    /// working.
     OneWay(Pair),
-    /// No UDP datagram to this port passes between the two, or between any two nodes.
+    /// Drops UDP datagrams to a port, between the two ends or between any two nodes.
     BlockUdp {
         /// The destination port, not 0.
         port: u16,
-        /// Between whom only.
+        /// The two ends, or `None` for all nodes.
         #[serde(flatten)]
         pair: Option<Pair>,
     },
-    /// No UDP datagram to this port passes from the first to the second.
+    /// Drops UDP datagrams to a port, from the first end to the second.
     OneWayUdp {
         /// The destination port, not 0.
         port: u16,
-        /// From whom to whom.
+        /// The sender and the receiver.
         #[serde(flatten)]
         pair: Pair,
     },
-    /// IP packets that are larger vanish between the two, and nobody is told.
+    /// Silently drops IP packets larger than `size` between the two ends, without an ICMP error.
     Mtu {
-        /// Between whom.
         #[serde(flatten)]
         pair: Pair,
         /// The largest IP packet that passes, in bytes: 68 or more.
         size: u16,
     },
-    /// Some packets vanish between the two.
+    /// Drops random packets between the two ends.
     Loss {
-        /// Between whom.
         #[serde(flatten)]
         pair: Pair,
-        /// How many of a hundred, by chance and in each direction: 1 to 100.
+        /// The percentage of packets dropped in each direction, from 1 to 100.
         percent: u8,
     },
-    /// The node's agent was ended by SIGKILL.
+    /// The node's agent was killed with SIGKILL.
     Kill {
-        /// The node.
         node: LabNode,
     },
-    /// The node's agent was ended by SIGTERM.
+    /// The node's agent was stopped with SIGTERM.
     Stop {
-        /// The node.
         node: LabNode,
     },
 }
 
-/// Two ends of the wire.
+/// The two ends between which a network fault applies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pair {
-    /// The first; of what has a direction, the sender.
+    /// The first end. For a one-way fault, this is the sender.
     pub from: End,
-    /// The second; of what has a direction, the receiver.
+    /// The second end. For a one-way fault, this is the receiver.
     pub to: End,
 }
 
-/// An end of the wire: a node, a router beside the nodes, or the host beyond the wire's own router, with that router itself.
+/// One end of a network fault: a node, a router attached to the lab's network, or the outside host.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum End {
-    /// A node, or a router beside the nodes.
+    /// A node, or a router attached to the lab's network.
     Node(LabNode),
-    /// The host beyond the wire's own router.
+    /// The outside host, together with the lab's built-in router that leads to it.
     Outside,
 }
 
 impl Fault {
-    /// The node whose agent it has ended.
+    /// Returns the node whose agent this fault has stopped or killed, if any.
     pub fn ended(&self) -> Option<&LabNode> {
         match self {
             Fault::Kill { node } | Fault::Stop { node } => Some(node),
@@ -93,7 +90,7 @@ impl Fault {
         }
     }
 
-    /// The ends that it is between; none if it is about an agent, or about all nodes.
+    /// Returns the fault's two ends, or `None` if the fault applies to an agent or to all nodes.
     pub fn pair(&self) -> Option<&Pair> {
         match self {
             Fault::Partition(pair) | Fault::OneWay(pair) => Some(pair),
@@ -103,26 +100,26 @@ impl Fault {
         }
     }
 
-    /// Whether it names this node or router.
+    /// Returns true if the fault names this node or router.
     pub fn concerns(&self, node: &LabNode) -> bool {
         let is_end = |pair: &Pair| [&pair.from, &pair.to].into_iter().any(|end| end.node() == Some(node));
         self.ended() == Some(node) || self.pair().is_some_and(is_end)
     }
 
-    /// Whether two say the same: of what has no direction, the order of the ends does not matter.
+    /// Returns true if two faults are equivalent. The order of the ends matters only for one-way faults.
     pub fn is_same(&self, other: &Fault) -> bool {
         self == other || self.has_no_direction() && self.turned() == *other
     }
 
-    /// Whether it cannot stand beside another: they say the same, or end the same agent.
+    /// Returns true if two faults cannot be active together, because they are equivalent or stop the same agent.
     pub fn clashes(&self, other: &Fault) -> bool {
         self.is_same(other) || self.ended().is_some() && self.ended() == other.ended()
     }
 
-    /// Whether it fits the lab.
+    /// Checks that the fault is valid for the lab.
     ///
     /// # Errors
-    /// [`Usage`] when a node or router is not there, both ends are one, or a number is out of its range.
+    /// Returns [`Usage`] if a node or router does not exist, both ends are the same, or a number is out of range.
     pub fn check(&self, state: &State) -> Result<()> {
         let ends = self.pair().into_iter().flat_map(|pair| [&pair.from, &pair.to]);
         ends.filter_map(End::node).try_for_each(|end| state.interfaces(end).map(drop))?;
@@ -167,7 +164,7 @@ impl Pair {
 }
 
 impl End {
-    /// The node or router, if it is one.
+    /// Returns the node or router, or `None` for the outside host.
     pub fn node(&self) -> Option<&LabNode> {
         match self {
             End::Node(node) => Some(node),
@@ -176,7 +173,7 @@ impl End {
     }
 }
 
-/// As it is put in.
+/// Formats the fault as it is written on the command line.
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

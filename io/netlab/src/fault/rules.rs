@@ -1,4 +1,4 @@
-//! Faults in the kernel: rules of nftables on the wire's bridge, in a table of the lab's own.
+//! Applies network faults as nftables rules on the bridge that connects the nodes, in a separate table for the lab.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -17,29 +17,29 @@ use crate::names::{LabNode, OUTSIDE, WIRE};
 use crate::state::{Interface, State};
 use crate::wire;
 
-/// The table, of the family `bridge`.
+/// The name of the nftables table, in the `bridge` family.
 const TABLE: &str = "tartan-lab";
-/// A bridge's frames from port to port, those for its router, and those of its router.
+/// The chains and their hooks: for frames between bridge ports, frames to the bridge's own router, and frames from that router.
 const HOOKS: [(&str, Hook); 3] =
     [("forward", Hook::Forward), ("input", Hook::Input), ("output", Hook::Output)];
-/// Bytes of an interface's name in a rule (IFNAMSIZ).
+/// Size in bytes of an interface name in a rule.
 const IFNAMSIZ: usize = 16;
-/// Types of frames (linux/if_ether.h).
+/// EtherType values (linux/if_ether.h).
 const IPV4: &[u8] = &[0x08, 0x00];
 const IPV6: &[u8] = &[0x86, 0xdd];
-/// Protocols above IP.
+/// IP protocol numbers.
 const UDP: &[u8] = &[17];
 const ICMPV6: &[u8] = &[58];
-/// Neighbor solicitation and advertisement (RFC 4861, section 4).
+/// The ICMPv6 types of neighbor solicitation and advertisement (RFC 4861, section 4).
 const SOLICITATION: &[u8] = &[135];
 const ADVERTISEMENT: &[u8] = &[136];
-/// How many segments a link takes as one packet unless told otherwise (GSO_MAX_SEGS, linux/netdevice.h).
+/// A link's default maximum number of segments in one GSO packet (GSO_MAX_SEGS, linux/netdevice.h).
 const ANY_SEGMENTS: u32 = 65535;
 
-/// Writes the faults that stand in place of those that stood before.
+/// Replaces the rules for the faults in `before` with the rules for the active faults in `state`.
 ///
 /// # Errors
-/// When the kernel refuses. The rules are as they were then, unless all that failed is to let a link send as it did.
+/// Fails if the kernel refuses. The rules are then unchanged, unless the only failure was in restoring a link's GSO limit.
 pub(super) fn write(state: &State, before: &[Fault]) -> Result<()> {
     let (was, is) = (ends_by_size(state, before), ends_by_size(state, &state.faults));
     let written = limit_segments(state, &is, 1).and_then(|()| commit(state, before));
@@ -53,7 +53,7 @@ fn commit(state: &State, before: &[Fault]) -> Result<()> {
         return Ok(());
     }
     let mut batch = Batch::default();
-    // Made before it is deleted, as it need not be there.
+    // Add the table first, because deleting it fails if it does not exist.
     batch.add_table(TableFamily::Bridge, TABLE, 0);
     batch.delete_table(TableFamily::Bridge, TABLE);
     if !bars.is_empty() {
@@ -80,8 +80,8 @@ fn table(state: &State, bars: &[Bar<'_>]) -> Table {
     Table { id: TableId { family: TableFamily::Bridge, name: TABLE }, sets: Vec::new(), chains }
 }
 
-/// The rules of a bar, and where they stand. What is for the outside host is for the router first, which is the bridge
-/// itself.
+/// Returns the rules that drop this traffic, each with its hook. Traffic to and from the outside host passes through the
+/// router, which is the bridge itself, so it uses the input and output hooks.
 fn rules(state: &State, bar: &Bar<'_>) -> Vec<(Hook, Rule)> {
     let from = |interface: &Interface| Statement::Is(Field::Iifname, port(interface));
     let to = |interface: &Interface| Statement::Is(Field::Oifname, port(interface));
@@ -101,7 +101,7 @@ fn rules(state: &State, bar: &Bar<'_>) -> Vec<(Hook, Rule)> {
     matches(bar.what).into_iter().map(whole).collect()
 }
 
-/// What a packet must be: one rule or another.
+/// Returns the match conditions for `what`. A packet matches if it satisfies any one of the returned rules.
 fn matches(what: What) -> Vec<Rule> {
     let is = |field, value: &'static [u8]| Statement::Is(field, Cow::Borrowed(value));
     let not = |field, value: &'static [u8]| Statement::Not(field, Cow::Borrowed(value));
@@ -127,20 +127,20 @@ fn matches(what: What) -> Vec<Rule> {
     }
 }
 
-/// The name of an interface's port as a rule compares it.
+/// Returns the name of an interface's bridge port, padded with zeros for comparison in a rule.
 fn port(interface: &Interface) -> Cow<'static, [u8]> {
     let mut name = interface.port.clone().into_bytes();
     name.resize(IFNAMSIZ, 0);
     name.into()
 }
 
-/// Has these interfaces of the ends send at most so many segments as one packet. Where the size of packets is looked at, that
-/// is 1: a packet of many segments (GSO) is cut behind the wire only, if at all, and its length is that of all segments.
+/// Sets the maximum number of GSO segments per packet on these interfaces. MTU faults need a limit of 1: a GSO packet is split
+/// only after the bridge, if at all, so the rule would see the total length of all its segments.
 fn limit_segments(state: &State, ends: &BTreeSet<(End, u8)>, segments: u32) -> Result<()> {
     for (end, number) in ends {
         let name = match end {
             End::Outside => OUTSIDE,
-            // A node that was removed has no link any more.
+            // A removed node no longer has a link.
             End::Node(node) if state.interfaces(node).is_err() => continue,
             End::Node(node) => node.as_str(),
         };
@@ -148,7 +148,7 @@ fn limit_segments(state: &State, ends: &BTreeSet<(End, u8)>, segments: u32) -> R
         let set =
             Rtnl::open_in(wire::open(&state.name.netns(name))?.as_fd())?.set_max_segments(&link, segments);
         match set {
-            // Somebody took the link away or gave it another name meanwhile; that must not keep the faults.
+            // The link was deleted or renamed in the meantime. That must not prevent removing the faults.
             Err(KernelError::Refused { source, .. })
                 if segments == ANY_SEGMENTS && source.errno == nix::libc::ENODEV => {}
             other => other.with_context(|| format!("node {name}"))?,
@@ -157,12 +157,12 @@ fn limit_segments(state: &State, ends: &BTreeSet<(End, u8)>, segments: u32) -> R
     Ok(())
 }
 
-/// The ends between which the size of packets is looked at, each with the number of its interface there.
+/// Returns the ends of all MTU faults, each with the number of its affected interface.
 fn ends_by_size(state: &State, faults: &[Fault]) -> BTreeSet<(End, u8)> {
     let mtu = faults.iter().filter(|fault| matches!(fault, Fault::Mtu { .. }));
     let ends = mtu.filter_map(Fault::pair).flat_map(|Pair { from, to }| {
         let joined = from.node().zip(to.node()).and_then(|(a, b)| state.joined(a, b).ok().flatten());
-        // What is left of two of which one was removed has been cut off by its first interface.
+        // If one of the two ends was removed, assume that the fault applied to the first interface of the other.
         let (a, b) = joined.map_or((0, 0), |(a, b)| (a.number, b.number));
         [(from.clone(), a), (to.clone(), b)]
     });

@@ -1,7 +1,8 @@
-//! Following all objects of a kind: a list, and then every change.
+//! Watches all Kubernetes objects of one kind: an initial list, and then every change.
 //!
-//! The list comes within the watch where the server does that, and page by page elsewhere. A watch that ends goes on from the last
-//! state that it has seen; where the server has forgotten that state, a new list tells what was missed.
+//! The list is streamed inside the watch if the server supports that, and is fetched page by page otherwise. A watch that ends
+//! resumes from the last resource version that it saw. If that version has expired on the server, a new list finds the missed
+//! changes.
 
 mod known;
 mod wire;
@@ -22,40 +23,41 @@ use crate::{KubeError, Resource};
 use known::{Known, Listing, version};
 use wire::{Bookmark, Head, Kind, Line, Lines, Page};
 
-/// How long a watch lasts at most before it is begun again: at least half of this, by chance.
+/// Maximum duration of one watch request. Each request lasts a random time between half of this value and all of it.
 const TERM: Duration = Duration::from_secs(600);
-/// How long to wait before a new list, at most: the server has forgotten a state for all agents at once.
+/// Maximum random delay before a new list. It spreads the load, because a resource version expires for all agents at once.
 const SPREAD: Duration = Duration::from_secs(1);
-/// How long deletions of objects wait whose kind is defined in the cluster. With the kind all of them are deleted.
+/// Delay before the deletion of a custom resource is reported. Deleting a CRD deletes all of its objects, and the delay gives
+/// time to detect that case.
 const HOLD: Duration = Duration::from_secs(1);
-/// How long a kind may be away, as while its definition is replaced, before its objects are taken for deleted; and how long after it
-/// has come back the others have to write their objects again.
+/// How long a kind may be missing (for example while its CRD is replaced) before its objects count as deleted. Also the time
+/// that other nodes get to write their objects again after the kind has returned.
 const REWRITING: Duration = Duration::from_secs(60);
-/// How long to wait for a kind that the server does not have, at most.
+/// Maximum interval between checks for a kind that the server does not serve.
 const LONGEST_ABSENCE: Duration = Duration::from_secs(300);
-/// After so many failures in a row at one state a new list is asked for.
+/// Number of consecutive failures at one resource version after which the watcher requests a new list.
 const MAX_ATTEMPTS: u32 = 5;
-/// The longest time that a server is left alone because it asks for that.
+/// Upper limit for the delay that the server can request with `Retry-After`.
 const LONGEST_REST: Duration = Duration::from_secs(60);
 
-/// What a watch reports.
+/// An event reported by a watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event<T> {
-    /// An object is new or was changed. Its name is behind its namespace and a slash if it lives in one.
+    /// An object was created or changed. The name is `NAMESPACE/NAME` for a namespaced object.
     Put(String, T),
     /// An object was deleted.
     Deleted(String),
-    /// The definition of the kind was replaced, which deleted the object. It stays in force for a minute, in which its writer has to
-    /// write it again.
+    /// The object was deleted because its CRD was replaced. The object stays in effect for one minute, during which its writer
+    /// must write it again.
     Lost(String),
-    /// Everything that there is was reported. It comes after the first list, and when the server answers again.
+    /// All existing objects have been reported. Sent after the first list, and after recovery from a failure.
     Synced,
-    /// The server does not answer as it should, in words. What was reported holds until it does.
+    /// A request to the server failed with this message. The objects reported so far stay valid until the server recovers.
     Failed(String),
 }
 
 impl<T> Event<T> {
-    /// The same with what `read` makes of the object.
+    /// Converts the object of a `Put` event with `read`, and passes other events through.
     pub(crate) fn map<U>(self, read: impl FnOnce(T) -> U) -> Event<U> {
         match self {
             Event::Put(name, object) => Event::Put(name, read(object)),
@@ -67,13 +69,13 @@ impl<T> Event<T> {
     }
 }
 
-/// Why a watch does not go on as it was.
+/// The reason why a watch was interrupted.
 enum Interruption {
-    /// Nobody wants to know any more.
+    /// The receiver wants no more events.
     Stopped,
-    /// The server has forgotten the state that was reached.
+    /// The resource version of the watch has expired on the server (HTTP 410).
     Expired,
-    /// The server does not have the kind at this path.
+    /// The server does not serve the kind at this path (HTTP 404).
     NotServed,
     Failed(KubeError),
 }
@@ -96,45 +98,45 @@ impl From<serde_json::Error> for Interruption {
 
 type Outcome<T> = Result<T, Interruption>;
 
-/// Takes what a watch reports, with objects as the server has written them; returns whether anybody wants to know more.
+/// Callback that receives watch events, with objects as raw JSON. It returns false to stop the watch.
 pub(crate) type Report = Box<dyn FnMut(Event<&RawValue>) -> bool + Send>;
 
-/// Objects that seem to be gone, and when to report that.
+/// Objects that appear to be deleted, and the time at which to report their deletion.
 #[derive(Debug, Default)]
 struct Leaving {
     names: BTreeSet<Box<str>>,
     due: Option<Instant>,
-    /// The server has to confirm it if they are many.
+    /// True if the server must confirm the deletions when there are many of them.
     is_doubtful: bool,
 }
 
-/// Follows one kind, on the runtime's thread.
+/// Watches one kind of object. Runs on the runtime's thread.
 pub(crate) struct Watcher {
     api: Api,
     resource: Resource,
     report: Report,
     known: Known,
     leaving: Leaving,
-    /// Where the server has the kind, and at which position that is.
+    /// The API path where the kind is being watched. `position_of_place` is its index among the resource's possible paths.
     place: Place,
     position_of_place: usize,
-    /// Since when the server has said again and again that it has no such kind.
+    /// The time since which the server has kept answering that the kind does not exist.
     absent_since: Option<Instant>,
-    /// The uid of the kind's definition, if it may be read.
+    /// The UID of the kind's CRD, if this client is allowed to read it.
     definition: Option<String>,
-    /// When another definition was found.
+    /// The time at which the watcher found that the CRD had been replaced.
     redefined: Option<Instant>,
-    /// The names of changed definitions.
+    /// Receives the names of CRDs and APIServices that have changed.
     changes: broadcast::Receiver<Arc<str>>,
-    /// Whether the server lists within a watch (Kubernetes API concepts, "Streaming lists").
+    /// Whether the server can stream the initial list inside a watch (Kubernetes API concepts, "Streaming lists").
     streams: bool,
-    /// There was a whole list.
+    /// True once a complete list has been received.
     is_listed: bool,
-    /// From where the watch goes on; None if everything has to be listed.
+    /// The resource version from which the watch resumes. None if a full list is needed.
     position: Option<String>,
     attempts: u32,
     pauses: Pauses,
-    /// What was reported to be wrong.
+    /// The last reported failure message, until the watch recovers.
     failure: Option<String>,
 }
 
@@ -161,12 +163,12 @@ impl Watcher {
         }
     }
 
-    /// Follows the kind until nobody wants to know any more.
+    /// Watches the kind until the receiver wants no more events.
     pub(crate) async fn run(mut self) {
         loop {
             let (returns, start) = (self.api.returns(), Instant::now());
             let outcome = match self.follow().await {
-                // A server that ends each watch at once is not asked again at once.
+                // If the server ends each watch immediately, back off before the next request.
                 Ok(()) if start.elapsed() < Duration::from_secs(1) => self.wait().await,
                 Ok(()) => Ok(()),
                 Err(interruption) => self.recover(interruption, returns).await,
@@ -177,7 +179,7 @@ impl Watcher {
         }
     }
 
-    /// Waits until it makes sense to go on. Fails if nobody wants to know any more.
+    /// Handles an interruption, and waits until a retry makes sense. Fails if the receiver wants no more events.
     async fn recover(&mut self, interruption: Interruption, returns: u64) -> Outcome<()> {
         let error = match interruption {
             Interruption::Stopped => return Err(Interruption::Stopped),
@@ -189,7 +191,7 @@ impl Watcher {
             Interruption::NotServed => return self.wait_for_kind().await,
             Interruption::Failed(error) => error,
         };
-        // The server checks rights before it looks whether it has the kind.
+        // The server checks permissions before it checks that the kind exists, so a 403 can mean that the kind is missing.
         if is_forbidden(&error) && !self.is_kind_served().await.unwrap_or(true) {
             return self.wait_for_kind().await;
         }
@@ -212,7 +214,8 @@ impl Watcher {
             }
             self.wait().await?;
         }
-        // An outage says nothing of the kind, and a server that has just started does not know yet what is defined.
+        // Restart the timer for a missing kind: an outage proves nothing about the kind, and a server that has just started has
+        // not loaded its CRDs yet.
         self.absent_since = self.absent_since.map(|_| Instant::now());
         Ok(())
     }
@@ -226,7 +229,7 @@ impl Watcher {
         Ok(())
     }
 
-    /// Goes on to the next place where the server may have the kind. Returns false if there is none, and the first is next.
+    /// Switches to the next API path that may serve the kind. After the last path, wraps around to the first and returns false.
     fn try_next_place(&mut self) -> bool {
         self.start_over();
         let next = self.resource.place(self.position_of_place + 1);
@@ -235,12 +238,14 @@ impl Watcher {
         next.is_some()
     }
 
-    /// Goes on without an extension API server that is down. It may run in a pod that waits for this agent.
+    /// Continues without an extension API server that is down. Waiting for it could deadlock, because its pod may need this
+    /// agent.
     async fn bypass_extension(&mut self, storage: &'static str) -> Outcome<()> {
         if self.try_next_place() {
             return Ok(());
         }
-        // Copies of stored objects would hide later changes of them.
+        // Drop the cached copies of objects that also exist in the storage API. They would hide later changes to the stored
+        // objects.
         let stored = self.api.kinds(storage).await.unwrap_or_default();
         if stored.iter().any(|kind| kind.name == self.place.plural) {
             self.forget_all()?;
@@ -256,7 +261,8 @@ impl Watcher {
         Ok(())
     }
 
-    /// The kind may be defined later, or elsewhere. What was known of it stays.
+    /// Handles a kind that the server does not serve: tries the next API path, or waits for the kind to be defined. Known
+    /// objects are kept, unless the kind is optional and stays missing for `REWRITING`.
     async fn wait_for_kind(&mut self) -> Outcome<()> {
         if self.try_next_place() {
             return Ok(());
@@ -276,7 +282,7 @@ impl Watcher {
         Ok(())
     }
 
-    /// Reports that there is nothing more to list, and waits until the server may have an optional kind.
+    /// Reports `Synced`, and waits until the missing optional kind may have been defined.
     async fn wait_for_definition(&mut self) -> Outcome<()> {
         let had_failed = self.failure.take().is_some();
         if !std::mem::replace(&mut self.is_listed, true) || had_failed {
@@ -292,7 +298,7 @@ impl Watcher {
                 return Ok(());
             }
             for place in self.resource.places() {
-                // If the server does not tell, the objects are asked for.
+                // If API discovery fails, try to list the objects anyway.
                 if self.api.has_kind(place, pause / 8).await.unwrap_or(true) {
                     return Ok(());
                 }
@@ -300,7 +306,7 @@ impl Watcher {
         }
     }
 
-    /// Returns when the definition of this kind may have changed.
+    /// Waits until the CRD or APIService of this kind may have changed.
     async fn definition_changed(&mut self) {
         let names = self.resource.places().flat_map(|place| [place.definition(), place.api_service()]);
         let names: Vec<String> = names.flatten().collect();
@@ -308,7 +314,7 @@ impl Watcher {
         self.changes = self.changes.resubscribe();
     }
 
-    /// Lists if that is needed, and reports changes until the server ends the watch.
+    /// Lists the objects if necessary, and then reports changes until the server ends the watch.
     async fn follow(&mut self) -> Outcome<()> {
         let (mut lines, mut listing) = self.open().await?;
         if listing.is_none() {
@@ -340,12 +346,12 @@ impl Watcher {
         Ok(())
     }
 
-    /// Begins a watch, with a list in it if one is needed and the server does that.
+    /// Starts a watch. If a list is needed, requests a streaming list, or else first fetches the list page by page.
     async fn open(&mut self) -> Outcome<(Lines, Option<Listing>)> {
         if self.position.is_none() && self.streams {
             match self.begin_watch().await {
                 Ok(lines) => return Ok((lines, Some(Listing::default()))),
-                // Older servers refuse it, each in its own way. After an error of the server it is tried again next time.
+                // Older servers reject streaming lists with various errors. After a 5xx error, try streaming again next time.
                 Err(error) if refuses_streaming(&error) => {
                     self.streams = error.refusal().is_some_and(|refusal| refusal.code >= 500);
                 }
@@ -364,7 +370,8 @@ impl Watcher {
         Ok(Lines::new(self.api.send(request).await?.into_body()))
     }
 
-    /// Lists page by page. A page that the server cannot continue from begins a new list: half a list says nothing of the rest.
+    /// Lists the objects page by page. If the continue token has expired, the whole list must be restarted, because a partial
+    /// list cannot show what was deleted.
     async fn list(&mut self) -> Outcome<()> {
         let (mut listing, mut next) = (Listing::default(), None);
         loop {
@@ -381,9 +388,9 @@ impl Watcher {
         }
     }
 
-    /// Waits for a line, and reports meanwhile what is due.
+    /// Waits for the next line of the watch. While waiting, reports pending deletions that become due.
     async fn next_line(&mut self, lines: &mut Lines, is_listing: bool) -> Outcome<Option<Vec<u8>>> {
-        // A server that lists must not pause for long; one that watches may have nothing to tell until the end.
+        // A streaming list must not stall for long, but a watch may be silent for its whole duration.
         let patience = if is_listing { PATIENCE } else { TERM + PATIENCE };
         let silent = Instant::now() + patience;
         loop {
@@ -393,12 +400,12 @@ impl Watcher {
             }
             let until = self.leaving.due.map_or(silent, |due| due.min(silent));
             match timeout_at(until.into(), lines.next_line()).await {
-                // Whether only the connection broke or the server is away shows when the watch is begun again.
+                // Starting the next watch will show whether only this connection broke or the server is down.
                 Ok(Err(KubeError::Unreachable(_))) => return Ok(None),
                 Ok(line) => return Ok(line?),
                 Err(_) if Instant::now() < silent => {}
                 Err(_) => {
-                    // It may have taken the list for a watch without one.
+                    // The server may have ignored the request for a streaming list, and started a plain watch.
                     self.streams &= !is_listing;
                     return Err(KubeError::Silent(patience).into());
                 }
@@ -406,7 +413,7 @@ impl Watcher {
         }
     }
 
-    /// Takes in an object that is new, was changed, or is in a list.
+    /// Handles an object that was added or modified, or that is part of a list.
     fn take(&mut self, object: &RawValue, listing: Option<&mut Listing>) -> Outcome<()> {
         let head: Head = serde_json::from_str(object.get())?;
         let (name, version) = (head.name(), version(head.version()));
@@ -416,7 +423,8 @@ impl Watcher {
             None => self.go_on(head.version()),
             Some(listing) => {
                 listing.names.insert(name.clone());
-                // The first list has nothing to contradict.
+                // Hold back changes until the list is validated. The first list needs no validation, because nothing is known
+                // yet.
                 if self.is_listed && !is_known {
                     listing.changed.push((name, version, object.to_owned()));
                     return Ok(());
@@ -445,7 +453,7 @@ impl Watcher {
         self.report_deletions().await
     }
 
-    /// Takes in a whole list: reports what is new in it, and what it lacks.
+    /// Validates a complete list, and reports the objects that are new, changed or missing in it.
     async fn end_list(&mut self, listing: Listing, position: &str) -> Outcome<()> {
         let found = version(position);
         if self.known.is_past(found) {
@@ -486,13 +494,13 @@ impl Watcher {
         self.tell(Event::Synced)
     }
 
-    /// Reports what is gone.
+    /// Confirms the pending deletions if necessary, and reports them.
     async fn report_deletions(&mut self) -> Outcome<()> {
         self.confirm_deletions().await?;
         self.forget_leaving()
     }
 
-    /// Has the server confirm what seems to be gone, if that is much of all there was.
+    /// Checks the pending deletions with the server if they affect a large share of the known objects.
     async fn confirm_deletions(&mut self) -> Outcome<()> {
         let (gone, known) = (self.leaving.names.len(), self.known.count());
         if !self.leaving.is_doubtful || !self.known.is_much(gone) {
@@ -517,13 +525,13 @@ impl Watcher {
         Ok(())
     }
 
-    /// Has the missing objects written again.
+    /// Reports the missing objects as `Lost`, so that their writers write them again.
     fn report_losses(&mut self) -> Outcome<()> {
         let names: Vec<Box<str>> = self.leaving.names.iter().cloned().collect();
         names.into_iter().try_for_each(|name| self.tell(Event::Lost(name.into())))
     }
 
-    /// Returns what speaks against it that all these objects were deleted.
+    /// Returns a reason to doubt that the missing objects were really deleted, or None if there is no such reason.
     async fn doubt(&mut self) -> Outcome<Option<&'static str>> {
         if !self.api.is_same_cluster(true).await? {
             return Ok(Some("the API server belongs to another cluster, or has lost all data"));
@@ -538,9 +546,10 @@ impl Watcher {
         let sample: Vec<Box<str>> = self.leaving.names.iter().take(2).cloned().collect();
         for name in sample {
             let path = self.resource.object_path(self.place, &name);
-            // Fails also if it may not look: a server that has just started knows no rights yet.
+            // A "forbidden" answer is an error too: a server that has just started has not loaded its permissions yet.
             let found: Option<Value> = self.api.get(&path).await?;
-            // It may have lost its label, or be another one of that name, as a pod that has moved to another node.
+            // An object that exists may no longer match the selector: it lost its label, or was recreated under the same name,
+            // like a pod that moved to another node.
             if found.is_some_and(|found| self.resource.has(&found)) {
                 return Ok(Some("the API server still has some of these objects"));
             }
@@ -548,14 +557,15 @@ impl Watcher {
         Ok(None)
     }
 
-    /// Whether objects of the kind could be created: while a definition is being deleted, its objects go first.
+    /// Returns true if the server allows creating objects of the kind. This is false while the CRD is being deleted, which
+    /// deletes the objects first.
     async fn is_kind_served(&mut self) -> Outcome<bool> {
         let kinds = self.api.kinds(self.place.api).await?;
         let kind = kinds.into_iter().find(|kind| kind.name == self.place.plural);
         Ok(kind.is_some_and(|kind| kind.verbs.iter().any(|verb| verb == "create")))
     }
 
-    /// Returns the uid of the kind's definition; None if there is none, or this client may not read it.
+    /// Returns the UID of the kind's CRD, or None if there is no CRD or this client may not read it.
     async fn read_definition(&mut self) -> Outcome<Option<String>> {
         let Some(path) = self.resource.definition(self.place) else { return Ok(None) };
         match self.api.uid(&path).await {
@@ -564,18 +574,18 @@ impl Watcher {
         }
     }
 
-    /// Whether this is another definition than the one that the known objects had.
+    /// Returns true if `definition` differs from the UID of the CRD that the known objects belong to.
     fn is_replaced_by(&self, definition: Option<&str>) -> bool {
         self.definition.as_deref().zip(definition).is_some_and(|(known, found)| known != found)
     }
 
-    /// Has everything listed again, which also tells what is gone.
+    /// Forces a new full list. Pending deletions are dropped, because the list will find them again.
     fn start_over(&mut self) {
         self.position = None;
         self.leaving = Leaving::default();
     }
 
-    /// All is well up to this state.
+    /// Records progress up to the resource version `position`, and resets the backoff.
     fn go_on(&mut self, position: &str) {
         self.known.advance(version(position));
         self.position = Some(position.into());
@@ -587,7 +597,7 @@ impl Watcher {
         if (self.report)(event) { Ok(()) } else { Err(Interruption::Stopped) }
     }
 
-    /// Reports that the server answers again, if it was said that it does not.
+    /// Reports `Synced` if a failure was reported earlier and the known objects are now up to date.
     fn report_success(&mut self) -> Outcome<()> {
         let is_sure = self.leaving.names.is_empty() && self.is_listed;
         if is_sure && self.failure.take().is_some() { self.tell(Event::Synced) } else { Ok(()) }
@@ -612,12 +622,12 @@ fn is_forbidden(error: &KubeError) -> bool {
     error.refusal().is_some_and(|refusal| refusal.code == 403)
 }
 
-/// The error in an event of a watch.
+/// Parses the Status object of an `ERROR` watch event into an error.
 fn error_of(status: &RawValue) -> Result<KubeError, serde_json::Error> {
     Ok(KubeError::Refused(serde_json::from_str::<Status>(status.get())?.into()))
 }
 
-/// An error with its causes.
+/// Formats an error together with its chain of causes.
 fn in_words(error: &KubeError) -> String {
     let (mut text, mut cause) = (error.to_string(), std::error::Error::source(error));
     while let Some(error) = cause {

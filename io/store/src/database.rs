@@ -1,4 +1,4 @@
-//! The open database: one connection, its transactions, and what a failure in them becomes.
+//! The open SQLite database: its single connection, transactions and error conversion.
 
 use std::fs::Metadata;
 use std::io;
@@ -13,28 +13,29 @@ use crate::{Clock, Durability, Revision, StoreError};
 /// One open database file, shared by the store and its watches.
 #[derive(Debug)]
 pub(crate) struct Database {
-    /// Absolute and free of symbolic links, so that all who open the file agree on the watchers' folder.
+    /// Path of the database file. It is absolute and free of symbolic links, so that all processes derive the same `watchers`
+    /// directory.
     pub(crate) path: PathBuf,
-    /// Which file was opened there.
+    /// Identity of the file that was opened, used to detect that it was removed or replaced.
     pub(crate) file: FileId,
-    /// Where watchers hang their bells.
+    /// The directory in which watchers bind their notification sockets.
     pub(crate) watchers: PathBuf,
-    /// Which boot this is.
+    /// The kernel's ID of the current boot.
     pub(crate) boot: String,
-    /// What leases go by.
+    /// The clock that leases are timed with.
     pub(crate) clock: Clock,
-    /// The one connection.
+    /// The single connection to the database.
     pub(crate) session: Mutex<Session>,
 }
 
-/// A connection and what its commits survive at present.
+/// A SQLite connection and its current durability setting.
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) connection: Connection,
     pub(crate) durability: Durability,
 }
 
-/// A file's identity, whatever its name.
+/// Identifies a file by device and inode, independent of its path.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct FileId {
     device: u64,
@@ -47,7 +48,7 @@ impl From<&Metadata> for FileId {
     }
 }
 
-/// What stopped an operation: an answer for the caller, or something underneath.
+/// Internal error of an operation: either a [`StoreError`] for the caller, or a failure of SQLite or the operating system.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Fault {
     #[error(transparent)]
@@ -86,7 +87,7 @@ impl Database {
         }))
     }
 
-    /// Runs `work`, which is a single writing statement and commits by itself; it survives a crash.
+    /// Runs `work`, a single writing statement that commits automatically, with [`Durability::Crash`].
     pub(crate) fn statement<T>(
         &self,
         work: impl FnOnce(&Connection) -> Result<T, Fault>,
@@ -97,7 +98,7 @@ impl Database {
         }))
     }
 
-    /// Turns a fault into what the caller sees.
+    /// Converts an internal [`Fault`] into the [`StoreError`] that the caller sees.
     pub(crate) fn tell<T>(&self, outcome: Result<T, Fault>) -> Result<T, StoreError> {
         outcome.map_err(|fault| match fault {
             Fault::Answer(answer) => answer,
@@ -108,9 +109,10 @@ impl Database {
         })
     }
 
-    /// SQLite goes on writing into a file that has lost its name, unseen by every other agent: so look first.
+    /// Locks the connection, and checks that the file was not removed or replaced. SQLite would keep writing to an unlinked
+    /// file, which no other agent can see.
     fn session(&self) -> Result<MutexGuard<'_, Session>, Fault> {
-        // A panic while it was held has rolled its transaction back.
+        // A poisoned lock is safe to use, because the panic rolled back the open transaction.
         let session = self.session.lock().unwrap_or_else(PoisonError::into_inner);
         match std::fs::metadata(&self.path) {
             Ok(metadata) if FileId::from(&metadata) == self.file => Ok(session),
@@ -121,7 +123,7 @@ impl Database {
 }
 
 impl Session {
-    /// Makes the next commits survive what `durability` says.
+    /// Sets the durability of the following commits.
     fn make(&mut self, durability: Durability) -> rusqlite::Result<()> {
         if self.durability != durability {
             self.connection.pragma_update(None, "synchronous", level(durability))?;
@@ -131,7 +133,8 @@ impl Session {
     }
 }
 
-/// With a write-ahead log NORMAL syncs at checkpoints only, FULL at each commit (sqlite.org/pragma.html#pragma_synchronous).
+/// Returns the value for `PRAGMA synchronous`. With a write-ahead log, NORMAL syncs only at checkpoints and FULL syncs at each
+/// commit (sqlite.org/pragma.html#pragma_synchronous).
 pub(crate) fn level(durability: Durability) -> &'static str {
     match durability {
         Durability::Crash => "NORMAL",
@@ -139,12 +142,12 @@ pub(crate) fn level(durability: Durability) -> &'static str {
     }
 }
 
-/// A revision as SQLite's signed integer.
+/// Converts a revision to SQLite's signed integer.
 pub(crate) fn to_column(revision: Revision) -> i64 {
     i64::try_from(revision.0).unwrap_or(i64::MAX)
 }
 
-/// A revision from SQLite's signed integer.
+/// Converts SQLite's signed integer to a revision.
 pub(crate) fn from_column(column: i64) -> Revision {
     Revision(u64::try_from(column).unwrap_or(0))
 }

@@ -1,78 +1,75 @@
-//! Why a store did not do what it was asked.
+//! The error type of store operations.
 
 use std::error::Error;
 use std::time::Duration;
 
 use crate::{KEY_MAX, Revision, VALUE_MAX};
 
-/// Why a store did not do what it was asked; the same for every driver.
+/// The error of a store operation, shared by all drivers.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// Somebody else changed the key first.
+    /// Another writer changed the key first.
     #[error("{key} {}; read it again and retry", found_text(*.found))]
     Conflict {
-        /// The key.
         key: String,
-        /// The revision found there; `None`: it is not there.
+        /// The key's current revision, or `None` if the key does not exist.
         found: Option<Revision>,
     },
 
-    /// Another holder's lease lives.
+    /// Another holder has the lease, and it has not expired.
     #[error("{name} is held by {holder} for {} more; wait, stop that holder, or take over", seconds(*.expires_in))]
     Held {
-        /// The lease.
+        /// The name of the lease.
         name: String,
-        /// Who holds it.
+        /// The current holder of the lease.
         holder: String,
-        /// How long it will live unless renewed.
+        /// Time until the lease expires, unless it is renewed.
         expires_in: Duration,
     },
 
-    /// The lease was released, or somebody else took it.
+    /// The lease was released, or another holder took it.
     #[error("{holder} no longer holds {name}; the lease was lost")]
     LeaseLost {
-        /// The lease.
+        /// The name of the lease.
         name: String,
-        /// Who wanted to renew it.
+        /// The holder that lost the lease.
         holder: String,
     },
 
-    /// The watch is further behind than the store remembers.
+    /// The watch has fallen further behind than the store's change history reaches.
     #[error("the store's change history no longer reaches back to the last read; list again")]
     Compacted,
 
-    /// The key, prefix, lease name or holder is out of bounds.
+    /// The key, prefix, lease name or holder has an invalid length or invalid characters.
     #[error("{key:?} is not a valid key: use 1 to {KEY_MAX} bytes of printable ASCII")]
     BadKey {
-        /// Its first 64 characters.
+        /// The first 64 characters of the invalid text.
         key: String,
     },
 
-    /// The value is out of bounds.
+    /// The value exceeds the size limit.
     #[error("the value of {key} has {size} bytes; the limit is {VALUE_MAX}")]
     TooLarge {
-        /// The key.
         key: String,
         /// The value's size in bytes.
         size: usize,
     },
 
-    /// The store refuses this change, and takes others.
+    /// The store rejected this change, but still accepts other changes.
     #[error("{key} cannot be changed")]
     Refused {
-        /// The key.
         key: String,
-        /// Why, and what to do.
+        /// The reason for the rejection, and how to fix it.
         #[source]
         source: Box<dyn Error + Send + Sync>,
     },
 
-    /// The store cannot be reached, or its machinery failed.
+    /// The store is unreachable, or failed internally.
     #[error("{store}")]
     Unavailable {
-        /// Which store, as a URL.
+        /// The URL of the store.
         store: String,
-        /// What failed underneath.
+        /// The underlying error.
         #[source]
         source: Box<dyn Error + Send + Sync>,
     },

@@ -1,11 +1,11 @@
-//! What the agents keep in the store, by its keys.
+//! The layout of the keys that agents keep in the store.
 //!
 //! - An object that users write is stored under the prefix of its kind, as in `network/NAME` or `policy/NAMESPACE/NAME`
 //!   ([`ObjectKey`]).
 //! - `deleted/NAME` records that a ClusterNetwork was deleted, and `deleted/KEY` that another object was.
 //! - `egress-to-node/NAME` and `transport/NAME` hold the settings of a ClusterNetwork that release 0.1.0 would reject.
-//! - `node/ID` is a node. Its name is held as a lease.
-//! - `block/NETWORK/ADDRESS-LENGTH` is the owner of a block.
+//! - `node/ID` describes a node. The node's name is reserved with a lease.
+//! - `block/NETWORK/ADDRESS-LENGTH` records which node owns an address block.
 //! - `endpoint/NODE-ID/CONTAINER/INTERFACE` is a pod's interface on a node.
 
 use std::fmt;
@@ -18,29 +18,29 @@ use thiserror::Error;
 
 /// The prefix of all ClusterNetworks.
 pub const NETWORKS: &str = ObjectKind::ClusterNetwork.prefix();
-/// The prefix of the names of what was deleted.
+/// The prefix of tombstones, which record that an object was deleted.
 pub const DELETED: &str = "deleted/";
-/// The prefix of what networks let pods send to their own nodes.
+/// The prefix of each network's setting for traffic from pods to their own node.
 pub const EGRESS_TO_NODE: &str = "egress-to-node/";
-/// The prefix of the newer keys of networks, such as those about paths to other nodes.
+/// The prefix of the network settings that release 0.1.0 would reject, such as those for the paths to other nodes.
 pub const TRANSPORTS: &str = "transport/";
 /// The prefix of all nodes.
 pub const NODES: &str = "node/";
 /// The prefix of all blocks.
 pub const BLOCKS: &str = "block/";
-/// The prefix of all pods' interfaces, as their nodes publish them.
+/// The prefix of all pod interfaces that nodes publish.
 pub const ENDPOINTS: &str = "endpoint/";
 
 /// A key of the store.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EntryKey {
-    /// What people write.
+    /// An object that users write.
     Object(ObjectKey),
-    /// That there was one of this name, and that somebody deleted it.
+    /// A tombstone, which records that this object was deleted.
     Deleted(ObjectKey),
-    /// What a network lets pods send to their own node.
+    /// A network's setting for traffic from pods to their own node.
     EgressToNode(NetworkName),
-    /// The newer keys of a network.
+    /// The settings of a network that release 0.1.0 would reject.
     Transport(NetworkName),
     /// A node.
     Node(NodeId),
@@ -53,26 +53,23 @@ pub enum EntryKey {
 /// A block of a network, written `NETWORK/ADDRESS-LENGTH`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BlockKey {
-    /// The network.
     pub network: NetworkName,
-    /// The block.
     pub block: Cidr,
 }
 
-/// The owner of a block, as its entry tells it.
+/// The value of a block's entry: the node that owns the block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner {
-    /// The node.
     pub node: NodeId,
 }
 
-/// A text that is no block of a network.
+/// The error for a string that is not a valid [`BlockKey`].
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{0:?} is not a valid block: expected NETWORK/ADDRESS-LENGTH")]
 pub struct NoBlock(String);
 
 impl EntryKey {
-    /// The key that a text stands for; None for keys of a kind that this release does not know.
+    /// Parses a key. Returns None for keys that this release does not know.
     pub fn parse(text: &str) -> Option<EntryKey> {
         if let Some(id) = text.strip_prefix(NODES) {
             return id.parse().ok().map(EntryKey::Node);
@@ -113,17 +110,17 @@ impl EntryKey {
         }
     }
 
-    /// The key of a network.
+    /// Returns the key of a network.
     pub fn network(name: &NetworkName) -> EntryKey {
         EntryKey::Object(ObjectKey::network(name))
     }
 
-    /// The key of a block.
+    /// Returns the key of an address block.
     pub fn block(network: &NetworkName, block: Cidr) -> EntryKey {
         EntryKey::Block(BlockKey { network: network.clone(), block })
     }
 
-    /// The prefix of the interfaces of a node's pods.
+    /// Returns the key prefix of all pod interfaces on a node.
     pub fn endpoints_of(node: NodeId) -> String {
         format!("{ENDPOINTS}{node}/")
     }
@@ -173,14 +170,14 @@ impl fmt::Display for BlockKey {
 }
 
 impl Owner {
-    /// The owner that an entry's value names; None if it is not understood.
+    /// Parses the value of a block's entry, and returns the owning node. Returns None if the value is invalid.
     pub fn read(value: &[u8]) -> Option<NodeId> {
         serde_json::from_slice(value).ok().map(|Owner { node }| node)
     }
 
-    /// As it is written down.
+    /// Serializes `node` as the JSON value of a block's entry.
     pub fn text(node: NodeId) -> Vec<u8> {
-        // A struct of one text becomes JSON without fail.
+        // Serializing a struct with one string field cannot fail.
         serde_json::to_vec(&Owner { node }).unwrap_or_default()
     }
 }

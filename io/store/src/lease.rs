@@ -1,8 +1,8 @@
 //! Leases in the database, timed by the machine's boot clock.
 //!
-//! All agents that share the file share the machine, hence one clock: `CLOCK_BOOTTIME`, which nobody can set and
-//! which counts sleep. It begins anew at each boot, so a lease also names the boot that it was taken in;
-//! after a reboot every old lease is over, as is every process that held one.
+//! All agents that share the file run on one machine, so they share `CLOCK_BOOTTIME`, which cannot be set and includes time in
+//! suspend. That clock restarts at each boot, so a lease also records its boot ID. After a reboot all old leases have expired,
+//! just as all processes that held them have exited.
 
 use std::fs;
 use std::io;
@@ -14,22 +14,22 @@ use rusqlite::{OptionalExtension, Row, Transaction, params};
 use crate::database::{Database, Fault};
 use crate::{Durability, Holder, Lease, StoreError};
 
-/// Where the kernel tells which boot this is (random(4)).
+/// The file in which the kernel provides the ID of the current boot (random(4)).
 pub(crate) const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
-/// What leases go by: the time since boot.
+/// The clock that leases are timed with. It returns the time since boot.
 pub type Clock = fn() -> io::Result<Duration>;
 
-/// The machine's clock: the time since boot, sleep included.
+/// Returns the time since boot, including time in suspend.
 ///
 /// # Errors
-/// What clock_gettime(2) says.
+/// Fails if clock_gettime(2) fails.
 #[expect(clippy::disallowed_methods, reason = "this clock does not jump")]
 pub fn boot_clock() -> io::Result<Duration> {
     Ok(clock_gettime(ClockId::CLOCK_BOOTTIME)?.into())
 }
 
-/// Which boot this is.
+/// Returns the kernel's ID of the current boot.
 pub(crate) fn boot_id() -> io::Result<String> {
     Ok(fs::read_to_string(BOOT_ID)?.trim_end().to_owned())
 }
@@ -42,7 +42,7 @@ pub(crate) fn take(
     force: bool,
 ) -> Result<(), StoreError> {
     database.write(Durability::Crash, |transaction| {
-        // Read after the write lock is ours: waiting for it may have outlasted the old lease.
+        // Read the clock only after taking the write lock, because the old lease may have expired during the wait.
         let now = Now::read(database)?;
         if let Some(lease) = read_one(transaction, name, &now)?
             && let Some(expires_in) = lease.expires_in
@@ -61,7 +61,7 @@ pub(crate) fn take(
     })
 }
 
-/// Refuses a holder whose lease another one has. A lease that nobody has stops nobody.
+/// Fails with `LeaseLost` if a different holder has the lease. Succeeds if the lease does not exist.
 pub(crate) fn check(
     transaction: &Transaction<'_>,
     Holder { lease, holder }: Holder<'_>,
@@ -76,7 +76,7 @@ pub(crate) fn check(
     Ok(())
 }
 
-/// One statement: the database's own transaction around it is enough.
+/// Extends the lease to `ttl` from now. This is a single statement, so it needs no explicit transaction.
 pub(crate) fn renew(database: &Database, name: &str, holder: &str, ttl: Duration) -> Result<(), StoreError> {
     database.statement(|connection| {
         let now = Now::read(database)?;
@@ -116,7 +116,7 @@ fn read_one(transaction: &Transaction<'_>, name: &str, now: &Now<'_>) -> rusqlit
         .optional()
 }
 
-/// A moment of this boot.
+/// The current time, as the boot ID and the milliseconds since boot.
 struct Now<'a> {
     boot: &'a str,
     milliseconds: i64,

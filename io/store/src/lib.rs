@@ -1,8 +1,8 @@
-//! The store: string keys with byte values, listed, watched, swapped by comparison, and leases.
+//! The cluster store: string keys and byte values, with listing, watches, compare-and-swap and leases.
 //!
-//! [`Store`] is what every driver offers; [`Sqlite`] is the driver for the agents of one machine.
-//! The trait is synchronous and knows nothing of any database: a watch hands out a descriptor for `poll`,
-//! so a thread can wait for many stores and sockets at once without a runtime.
+//! Every driver implements [`Store`]. [`Sqlite`] is the driver for agents on a single machine. The trait is synchronous and
+//! independent of any database. A watch provides a file descriptor for `poll`, so one thread can wait for many stores and
+//! sockets without an async runtime.
 
 mod database;
 mod error;
@@ -33,40 +33,40 @@ pub use roster::{
 pub use sqlite::Sqlite;
 pub use watch::LOG_KEEP;
 
-/// A place where the cluster's objects live, shared by every agent that opens it.
+/// Storage for the cluster's objects, shared by every agent that opens it.
 ///
-/// Any method may answer [`StoreError::Unavailable`], and one that changes a key [`StoreError::Refused`]. Keys and values out
-/// of bounds are refused with [`StoreError::BadKey`] and [`StoreError::TooLarge`] before the store is touched.
+/// Any method may return [`StoreError::Unavailable`], and methods that change a key may return [`StoreError::Refused`]. Invalid
+/// keys and oversized values fail with [`StoreError::BadKey`] and [`StoreError::TooLarge`] before the store is accessed.
 pub trait Store: Send + Sync {
-    /// The driver's name, as in `store.kind` of `tartan status`: `sqlite`, `etcd`, `kubernetes`.
+    /// Returns the driver's name, as shown in `store.kind` of `tartan status`: `sqlite`, `etcd` or `kubernetes`.
     fn kind(&self) -> &'static str;
 
-    /// The entry under `key`, if there is one.
+    /// Returns the entry with this key, if it exists.
     ///
     /// # Errors
-    /// [`StoreError::Unavailable`].
+    /// Returns [`StoreError::Unavailable`] if the store cannot be read.
     fn get(&self, key: &str) -> Result<Option<Entry>, StoreError>;
 
-    /// Every entry whose key begins with `prefix`, in key order, as one consistent snapshot. An empty prefix stands for all
-    /// but private keys, which begin with [`PRIVATE`].
+    /// Returns a consistent snapshot of all entries whose key starts with `prefix`, in key order. An empty prefix matches all
+    /// keys except private ones, which start with [`PRIVATE`].
     ///
     /// # Errors
-    /// [`StoreError::Unavailable`].
+    /// Returns [`StoreError::Unavailable`] if the store cannot be read.
     fn list(&self, prefix: &str) -> Result<Listing, StoreError>;
 
-    /// Follows the keys that begin with `prefix`, from just after the revision `after`. An empty prefix stands for all but
-    /// private keys: whoever follows it is not woken by those.
+    /// Watches the keys that start with `prefix` for changes after the revision `after`. An empty prefix matches all keys
+    /// except private ones, and changes to private keys do not wake such a watch.
     ///
-    /// With `after` from a [`Listing`], listing and watch together miss nothing.
+    /// If `after` is the revision of a [`Listing`], the listing and the watch together miss no change.
     ///
     /// # Errors
-    /// [`StoreError::Unavailable`].
+    /// Returns [`StoreError::Unavailable`] if the watch cannot be started.
     fn watch(&self, prefix: &str, after: Revision) -> Result<Box<dyn Watch>, StoreError>;
 
-    /// Writes `value` under `key` if what is there is as `expect` says; answers the new revision.
+    /// Writes `value` under `key` if the key's current state matches `expect`. Returns the new revision.
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] if something else is there; then nothing was written.
+    /// Returns [`StoreError::Conflict`], and writes nothing, if the key does not match `expect`.
     fn put(
         &self,
         key: &str,
@@ -75,11 +75,11 @@ pub trait Store: Send + Sync {
         durability: Durability,
     ) -> Result<Revision, StoreError>;
 
-    /// As [`Store::put`], for somebody who holds a lease: nothing is written once another holder has it. Both are compared in
-    /// one step.
+    /// Like [`Store::put`], but writes nothing if `holder` has lost its lease to another holder. The lease and `expect` are
+    /// checked atomically with the write.
     ///
     /// # Errors
-    /// [`StoreError::LeaseLost`] if another holder has the lease; one that nobody has stops nobody.
+    /// Returns [`StoreError::LeaseLost`] if another holder has the lease. If nobody has the lease, the write is allowed.
     fn put_as(
         &self,
         holder: Holder<'_>,
@@ -89,10 +89,10 @@ pub trait Store: Send + Sync {
         durability: Durability,
     ) -> Result<Revision, StoreError>;
 
-    /// As [`Store::delete`], for somebody who holds a lease.
+    /// Like [`Store::delete`], but deletes nothing if `holder` has lost its lease to another holder.
     ///
     /// # Errors
-    /// [`StoreError::LeaseLost`] if another holder has the lease.
+    /// Returns [`StoreError::LeaseLost`] if another holder has the lease.
     fn delete_as(
         &self,
         holder: Holder<'_>,
@@ -100,56 +100,60 @@ pub trait Store: Send + Sync {
         expect: Expect,
     ) -> Result<Option<Revision>, StoreError>;
 
-    /// Deletes `key` if what is there is as `expect` says; `None`: it was not there, and nobody was woken.
+    /// Deletes `key` if its current state matches `expect`. Returns the revision of the deletion, or `None` if the key did not
+    /// exist, in which case no watch is woken.
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] if something else is there; then nothing was deleted.
+    /// Returns [`StoreError::Conflict`], and deletes nothing, if the key does not match `expect`.
     fn delete(&self, key: &str, expect: Expect) -> Result<Option<Revision>, StoreError>;
 
-    /// Takes the lease `name` for `ttl`, or takes it again; `force` takes it from a living holder too.
+    /// Acquires or reacquires the lease `name` for `ttl`. With `force`, takes the lease even if another holder's lease has not
+    /// expired.
     ///
     /// # Errors
-    /// [`StoreError::Held`] if another holder's lease lives and `force` is false.
+    /// Returns [`StoreError::Held`] if another holder's lease has not expired and `force` is false.
     fn take_lease(&self, name: &str, holder: &str, ttl: Duration, force: bool) -> Result<(), StoreError>;
 
-    /// Lets the lease live for `ttl` from now; it makes no revision and wakes nobody.
+    /// Extends the lease to `ttl` from now. This creates no revision and wakes no watch.
     ///
-    /// A lease that is over but that nobody else took is renewed all the same.
+    /// An expired lease can still be renewed if no other holder has taken it.
     ///
     /// # Errors
-    /// [`StoreError::LeaseLost`] if another holder has it or it was released.
+    /// Returns [`StoreError::LeaseLost`] if another holder has the lease, or if it was released.
     fn renew_lease(&self, name: &str, holder: &str, ttl: Duration) -> Result<(), StoreError>;
 
-    /// Gives the lease back; a lease that is no longer this holder's is left alone.
+    /// Releases the lease. Does nothing if `holder` no longer has it.
     ///
     /// # Errors
-    /// [`StoreError::Unavailable`].
+    /// Returns [`StoreError::Unavailable`] if the store cannot be written.
     fn release_lease(&self, name: &str, holder: &str) -> Result<(), StoreError>;
 
-    /// Every lease that was taken and not released, by name, also those that are over.
+    /// Returns all leases that have not been released, including expired ones, sorted by name.
     ///
     /// # Errors
-    /// [`StoreError::Unavailable`].
+    /// Returns [`StoreError::Unavailable`] if the store cannot be read.
     fn leases(&self) -> Result<Vec<Lease>, StoreError>;
 }
 
-/// A running watch; dropping it ends it.
+/// A running watch. Dropping it stops the watch.
 ///
-/// Its descriptor becomes readable when there may be something, a new watch's at once. A wake-up is a hint, lost when
-/// the writer is killed just after its commit or runs out of descriptors: call [`Watch::changes`] now and then
-/// unasked, too. No change is ever lost by that, only late.
+/// The watch's file descriptor becomes readable when there may be changes, and is readable immediately for a new watch. A
+/// wake-up is only a hint: it is lost if the writer is killed just after its commit or runs out of file descriptors. So also
+/// call [`Watch::changes`] periodically. A lost wake-up delays a change but never loses it.
 pub trait Watch: Send + AsFd {
-    /// What happened since the last call, in revision order; never waits for changes, empty when there are none.
+    /// Returns the changes since the last call, in revision order. Never waits for changes: the result is empty if there are
+    /// none.
     ///
-    /// Several changes of one key are collapsed to its last, so a key may be deleted that was never put.
+    /// Several changes to one key are collapsed into the last one, so the caller may see a deletion of a key that it never saw
+    /// created.
     ///
     /// # Errors
-    /// [`StoreError::Compacted`] when the store no longer knows everything since the last call: list anew.
-    /// After [`StoreError::Unavailable`] nothing is lost; call again.
+    /// Returns [`StoreError::Compacted`] if the store no longer has all changes since the last call. The caller must then list
+    /// again. After [`StoreError::Unavailable`] no change is lost, and the caller can retry.
     fn changes(&mut self) -> Result<Vec<Change>, StoreError>;
 }
 
-/// The number of a change: each one of a store is greater than those before it; 0 is the empty store's.
+/// The sequence number of a change. Revisions increase within a store, and an empty store has revision 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Revision(pub u64);
 
@@ -162,11 +166,11 @@ impl fmt::Display for Revision {
 /// One key with its value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// 1 to [`KEY_MAX`] bytes of printable ASCII.
+    /// The key: 1 to [`KEY_MAX`] bytes of printable ASCII.
     pub key: String,
-    /// At most [`VALUE_MAX`] bytes.
+    /// The value: at most [`VALUE_MAX`] bytes.
     pub value: Vec<u8>,
-    /// The revision of its last change.
+    /// The revision of the entry's last change.
     pub revision: Revision,
 }
 
@@ -175,35 +179,36 @@ pub struct Entry {
 pub struct Listing {
     /// The entries in key order.
     pub entries: Vec<Entry>,
-    /// The revision of the whole store at that moment, where a watch goes on.
+    /// The revision of the whole store at the time of the snapshot. A watch can continue from it.
     pub revision: Revision,
-    /// Whether it goes on from what the same instance listed before.
+    /// Shows whether this listing continues the earlier listings of the same store instance.
     pub history: History,
 }
 
-/// Which sequence of changes a listing belongs to. Two listings of one instance with the same history: the later one has
-/// everything that happened since the earlier. With another, the store was wiped, replaced or put back to an earlier state.
+/// Identifies the sequence of changes that a listing belongs to. If two listings of one instance have the same history, the
+/// later one reflects all changes since the earlier one. If the histories differ, the store was wiped, replaced or restored to
+/// an earlier state.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct History {
-    /// Which store it is; one that was wiped is another, one that was put back to an earlier state the same.
+    /// The identity of the store. It changes when the store is wiped, but not when it is restored to an earlier state.
     pub store: String,
-    /// How often this instance saw it become another or go back.
+    /// Number of times that this instance has seen the store change its identity or go back to an earlier state.
     pub epoch: u64,
 }
 
-/// What must be under a key for a write to happen.
+/// The precondition of a write: the state that the key must be in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expect {
-    /// Anything, or nothing.
+    /// No precondition: the key may exist or not.
     Any,
-    /// Nothing.
+    /// The key must not exist.
     Absent,
-    /// An entry whose last change was this one.
+    /// The key must exist, and its last change must have this revision.
     Revision(Revision),
 }
 
 impl Expect {
-    /// Whether the expectation holds, given the revision found under the key.
+    /// Returns true if the precondition holds. `found` is the key's current revision, or `None` if the key does not exist.
     #[must_use]
     pub fn holds(self, found: Option<Revision>) -> bool {
         match self {
@@ -214,23 +219,22 @@ impl Expect {
     }
 }
 
-/// What an acknowledged write survives.
+/// The kind of failure that an acknowledged write survives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// The death of every process, `kill -9` included.
+    /// The write survives a crash of any process, including `kill -9`.
     Crash,
-    /// The loss of power, too: it is on the disk.
+    /// The write is synced to disk, so it also survives a power loss.
     Power,
 }
 
-/// One change that a watch saw.
+/// One change reported by a watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
     /// The entry was written.
     Put(Entry),
-    /// The entry is gone.
+    /// The entry was deleted.
     Delete {
-        /// Its key.
         key: String,
         /// The revision of the deletion.
         revision: Revision,
@@ -238,7 +242,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// The key that changed.
+    /// Returns the key that changed.
     #[must_use]
     pub fn key(&self) -> &str {
         match self {
@@ -247,7 +251,7 @@ impl Change {
         }
     }
 
-    /// The revision of the change.
+    /// Returns the revision of the change.
     #[must_use]
     pub fn revision(&self) -> Revision {
         match self {
@@ -257,22 +261,22 @@ impl Change {
     }
 }
 
-/// Somebody who writes as the holder of a lease.
+/// Identifies a writer that claims to hold a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Holder<'a> {
-    /// The lease.
+    /// The name of the lease.
     pub lease: &'a str,
-    /// Who should have it.
+    /// The expected holder of the lease.
     pub holder: &'a str,
 }
 
-/// A name that somebody holds for a while.
+/// A time-limited claim on a name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lease {
-    /// What is held, for instance a node's name.
+    /// The claimed name, for example a node's name.
     pub name: String,
-    /// Who took it last, for instance a node's id.
+    /// The holder that last acquired the lease, for example a node's ID.
     pub holder: String,
-    /// How long it will live unless renewed; `None`: it is over.
+    /// Time until the lease expires unless it is renewed, or `None` if it has expired.
     pub expires_in: Option<Duration>,
 }

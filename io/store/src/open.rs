@@ -1,4 +1,4 @@
-//! Opening the SQLite file, and every reason to refuse it.
+//! Opens the SQLite file, and checks that it is usable as a store.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
@@ -18,29 +18,26 @@ use crate::database::{Database, FileId, Session, level};
 use crate::lease::{BOOT_ID, boot_id};
 use crate::{Clock, Durability};
 
-/// Why a SQLite file was not opened.
+/// The reason why a SQLite file could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// There is a folder where the file should be.
+    /// The path is a directory instead of a file.
     #[error("{} is a directory, not a file: specify a file in it, for instance sqlite://{}/tartan.db", .path.display(), .path.display())]
     IsFolder {
-        /// The folder.
         path: PathBuf,
     },
 
     /// The file is damaged, or not a database at all.
     #[error("{} is damaged or not a SQLite database: restore a backup, or move it away to begin with an empty store", .path.display())]
     Corrupt {
-        /// The file.
         path: PathBuf,
     },
 
     /// The file is a database of another program.
     #[error("{} is a database of another program (application id {found:#010x}): set `store` to a different file", .path.display())]
     Foreign {
-        /// The file.
         path: PathBuf,
-        /// Its application id; 0 if it has none.
+        /// The file's SQLite application ID, or 0 if it has none.
         found: u32,
     },
 
@@ -48,59 +45,57 @@ pub enum OpenError {
     #[error("{} has schema {found}, this Tartan supports up to {known}: run the newer Tartan, or restore a backup \
      from before the upgrade", .path.display())]
     NewerSchema {
-        /// The file.
         path: PathBuf,
-        /// Its schema version.
+        /// The file's schema version.
         found: i32,
         /// The newest schema version that this program knows.
         known: i32,
     },
 
-    /// The file lies on a filesystem that other machines share.
+    /// The file is on a network filesystem.
     #[error("{} is on {filesystem}, a network filesystem, where SQLite's locks are unreliable: use a local disk, or \
      etcd for several machines", .path.display())]
     NetworkFilesystem {
-        /// The file or its folder.
+        /// The file or its directory.
         path: PathBuf,
         /// The filesystem's name.
         filesystem: &'static str,
     },
 
-    /// The file or its folder may not be read and written.
+    /// The process lacks permission to read and write the file or its directory.
     #[error("no permission to read and write {}: run as root, or give this user access to the file and its directory", .path.display())]
     Permission {
-        /// The file or folder.
+        /// The file or directory that could not be accessed.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         #[source]
         source: io::Error,
     },
 
-    /// The system failed in another way.
+    /// Any other error from the operating system.
     #[error("cannot open {} (the setting `store`)", .path.display())]
     System {
-        /// The file or folder.
+        /// The file or directory that could not be accessed.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         #[source]
         source: io::Error,
     },
 
-    /// SQLite failed in another way.
+    /// Any other error from SQLite.
     #[error("SQLite cannot open {} (the setting `store`)", .path.display())]
     Sqlite {
-        /// The file.
         path: PathBuf,
-        /// What SQLite said.
+        /// SQLite's error.
         #[source]
         source: rusqlite::Error,
     },
 }
 
-/// "TRTN": tells our databases from others.
+/// The SQLite application ID that identifies Tartan's databases: "TRTN" in ASCII.
 const APPLICATION_ID: i32 = 0x5452_544e;
 
-/// The schema that this program writes.
+/// The schema version that this program writes.
 const SCHEMA: i32 = 1;
 
 /// SQLite keeps the index of the write-ahead log in a file, so that processes can share the database. If the disk has no space for
@@ -108,17 +103,17 @@ const SCHEMA: i32 = 1;
 const SHARED_VFS: &str = "unix";
 const EXCLUSIVE_VFS: &str = "unix-excl";
 
-/// How long to wait for another process that writes.
+/// How long to wait for another process's write lock.
 const BUSY: Duration = Duration::from_secs(5);
 
-/// Files below this size are read through when they are opened: some ten milliseconds.
+/// Files below this size get an integrity check when they are opened. The check takes on the order of ten milliseconds.
 const PROBE_MAX: u64 = 16 << 20;
 
-/// How much of a file a connection keeps in memory, in KiB: what it reads the kernel keeps as well. Of a larger transaction
-/// pages go into the write-ahead log before its end.
+/// Size of a connection's page cache, in KiB. It can be small, because the kernel caches the file too. A larger transaction
+/// spills pages to the write-ahead log before it commits.
 const CACHE_KIB: i64 = 256;
 
-/// To what the write-ahead log is cut back after a burst, in bytes.
+/// The size in bytes to which the write-ahead log is truncated after a burst of writes.
 const LOG_FILE_MAX: i64 = 4 << 20;
 
 const TABLES: &str = "
@@ -127,7 +122,7 @@ CREATE TABLE log (revision INTEGER PRIMARY KEY, key TEXT NOT NULL) STRICT;
 CREATE TABLE lease (name TEXT PRIMARY KEY, holder TEXT NOT NULL, boot TEXT NOT NULL, expires_ms INTEGER NOT NULL) STRICT;
 ";
 
-/// Filesystems of linux/magic.h that several machines share. FUSE may be local, so it is let through.
+/// Magic numbers (linux/magic.h) of filesystems that several machines can share. FUSE is allowed, because it may be local.
 const NETWORK_FILESYSTEMS: [(u32, &str); 11] = [
     (0x6969, "NFS"),
     (0x517b, "SMB"),
@@ -142,12 +137,13 @@ const NETWORK_FILESYSTEMS: [(u32, &str); 11] = [
     (0x0bd0_0bd0, "Lustre"),
 ];
 
-/// Opens the database at `path`, making it if it is not there; its leases go by this clock.
+/// Opens the database at `path`, and creates it if it does not exist. Leases are timed with `clock`.
 pub(crate) fn open(path: &Path, clock: Clock) -> Result<Database, OpenError> {
     let path = make_file(path)?;
     let database = open_file(path.clone(), clock)?;
-    // overlayfs copies a file of a lower layer when it is first opened for writing, and the copy may have other numbers
-    // (Documentation/filesystems/overlayfs.rst, "Inode properties"). Opened again, the file keeps them.
+    // overlayfs copies a file up from a lower layer when it is first opened for writing, and the copy may have different device
+    // and inode numbers (Documentation/filesystems/overlayfs.rst, "Inode properties"). They are stable after that, so reopen
+    // the file.
     if fs::metadata(&path).is_ok_and(|now| FileId::from(&now) != database.file) {
         drop(database);
         return open_file(path, clock);
@@ -180,7 +176,7 @@ fn open_file(path: PathBuf, clock: Clock) -> Result<Database, OpenError> {
     })
 }
 
-/// Makes the file if need be; answers its path without symbolic links.
+/// Creates the file and its directory if necessary. Returns the file's canonical path.
 fn make_file(path: &Path) -> Result<PathBuf, OpenError> {
     let path = std::path::absolute(path).map_err(|source| system(path, source))?;
     if path.is_dir() {
@@ -197,8 +193,8 @@ fn make_file(path: &Path) -> Result<PathBuf, OpenError> {
     Ok(path)
 }
 
-/// By mknod: to open and close the file here would drop the locks that another connection of this process
-/// holds on it (sqlite.org/howtocorrupt.html, section 2.2).
+/// Creates an empty file unless it exists. Uses mknod, because opening and closing the file here would drop the locks that
+/// another connection in this process holds on it (sqlite.org/howtocorrupt.html, section 2.2).
 fn make_empty(path: &Path) -> Result<(), OpenError> {
     match mknod(path, SFlag::S_IFREG, Mode::S_IRUSR | Mode::S_IWUSR, 0) {
         Ok(()) => sync_folder(path).map_err(|source| system(path, source)),
@@ -207,14 +203,15 @@ fn make_empty(path: &Path) -> Result<(), OpenError> {
     }
 }
 
-/// Else the file's name might not survive a loss of power that its content survives.
+/// Syncs the file's parent directory. Without this, a power loss could lose the directory entry even though the content was
+/// synced.
 fn sync_folder(path: &Path) -> io::Result<()> {
     path.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
 }
 
 fn refuse_network(path: &Path) -> Result<(), OpenError> {
     let filesystem = statfs(path).map_err(|errno| system(path, errno.into()))?.filesystem_type();
-    // The word's width and sign differ between libcs, the magic numbers have 32 bits.
+    // The type of this field differs between C libraries in width and sign. The magic numbers all fit in 32 bits.
     match network_filesystem(filesystem.0 as u32) {
         Some(filesystem) => Err(OpenError::NetworkFilesystem { path: path.to_owned(), filesystem }),
         None => Ok(()),
@@ -235,9 +232,9 @@ fn connect(path: &Path, vfs: &str) -> Result<Connection, OpenError> {
     let connection =
         Connection::open_with_flags_and_vfs(path, flags, vfs).map_err(|source| sqlite(path, source))?;
     connection.busy_timeout(BUSY).map_err(|source| sqlite(path, source))?;
-    // SQLite opens for reading only, without a word, what it may not write.
+    // SQLite silently falls back to read-only mode if it cannot write the file.
     if connection.is_readonly("main").map_err(|source| sqlite(path, source))? {
-        // EROFS on a filesystem that is mounted read-only, as after an error of the disk.
+        // Find the cause. It is EROFS if the filesystem is mounted read-only, for example after a disk error.
         let errno = access(path, AccessFlags::W_OK).err().unwrap_or(Errno::EACCES);
         return Err(system(path, errno.into()));
     }
@@ -245,7 +242,7 @@ fn connect(path: &Path, vfs: &str) -> Result<Connection, OpenError> {
     Ok(connection)
 }
 
-/// Refuses what is not ours before anything is written.
+/// Rejects a database of another program or with a newer schema. This runs before anything is written.
 fn recognize(connection: &Connection, path: &Path) -> Result<(), OpenError> {
     match identify(connection).map_err(|source| sqlite(path, source))? {
         Identity::Empty | Identity::Ours(..=SCHEMA) => Ok(()),
@@ -261,7 +258,7 @@ enum Identity {
 }
 
 fn identify(connection: &Connection) -> rusqlite::Result<Identity> {
-    // One statement, hence one snapshot: another process may be making the tables right now.
+    // Use one statement to get one consistent snapshot, because another process may be creating the tables right now.
     connection.query_row(
         "SELECT application_id, user_version, (SELECT count(*) FROM sqlite_schema)
          FROM pragma_application_id, pragma_user_version",
@@ -277,7 +274,7 @@ fn identify(connection: &Connection) -> rusqlite::Result<Identity> {
     )
 }
 
-/// Looks for damage in a file that is small enough; of a larger one the schema has been read by now.
+/// Checks a small file for corruption. For a large file, the only check is that its schema was read successfully.
 fn probe(connection: &Connection, path: &Path, size: u64) -> Result<(), OpenError> {
     if size >= PROBE_MAX {
         return Ok(());
@@ -302,7 +299,8 @@ fn prepare(connection: &mut Connection) -> rusqlite::Result<()> {
     transaction.commit()
 }
 
-/// Two processes that change a new file's mode at once do not wait for each other by themselves.
+/// Switches the database to WAL mode. Retries while it is busy, because SQLite's busy timeout does not apply when two processes
+/// switch a new file at the same time.
 fn use_write_ahead_log(connection: &Connection) -> rusqlite::Result<()> {
     let deadline = Instant::now() + BUSY;
     loop {

@@ -1,10 +1,11 @@
-//! How a node is taken out of the store, and the id of the cluster that it is in.
+//! Cluster membership in the store: per-node keys, the cluster ID, and the removal of a node.
 
 use tartan_model::NodeId;
 
 use crate::{BLOCKS, BlockKey, Durability, Entry, EntryKey, Expect, Owner, PRIVATE, Store, StoreError};
 
-/// The key under which a node tells its machine. Only an agent that starts asks for it, so nobody else is woken.
+/// Returns the key that records which machine a node runs on. Only a starting agent reads it, so it is private and wakes no
+/// other agent.
 pub fn machine_key(id: NodeId) -> String {
     format!("{PRIVATE}machine/{id}")
 }
@@ -17,10 +18,10 @@ pub fn degradations_key(id: NodeId) -> String {
     format!("{DEGRADATIONS}{id}")
 }
 
-/// The id that all nodes of the cluster know it by. The first node that asks decides: it is `new` then.
+/// Returns the cluster ID that all nodes share. If the store has none yet, stores `new` as the ID.
 ///
 /// # Errors
-/// [`StoreError::Unavailable`].
+/// Returns [`StoreError::Unavailable`] if the store cannot be accessed.
 pub fn cluster_id(store: &dyn Store, new: &str) -> Result<String, StoreError> {
     let key = format!("{PRIVATE}cluster");
     match store.put(&key, new.as_bytes(), Expect::Absent, Durability::Power) {
@@ -31,19 +32,19 @@ pub fn cluster_id(store: &dyn Store, new: &str) -> Result<String, StoreError> {
     Ok(known.unwrap_or_else(|| new.into()))
 }
 
-/// The entries of the blocks that a node owns.
+/// Returns the entries of the address blocks that a node owns.
 ///
 /// # Errors
-/// [`StoreError::Unavailable`].
+/// Returns [`StoreError::Unavailable`] if the store cannot be read.
 pub fn blocks_of(store: &dyn Store, id: NodeId) -> Result<Vec<Entry>, StoreError> {
     let is_own = |entry: &Entry| Owner::read(&entry.value) == Some(id);
     Ok(store.list(BLOCKS)?.entries.into_iter().filter(is_own).collect())
 }
 
-/// Takes away what a node has published of its pods' interfaces.
+/// Deletes the pod interfaces that a node has published.
 ///
 /// # Errors
-/// [`StoreError::Unavailable`].
+/// Returns [`StoreError::Unavailable`] if the store cannot be accessed.
 pub fn forget_endpoints(store: &dyn Store, id: NodeId) -> Result<(), StoreError> {
     for entry in store.list(&EntryKey::endpoints_of(id))?.entries {
         store.delete(&entry.key, Expect::Any)?;
@@ -51,11 +52,11 @@ pub fn forget_endpoints(store: &dyn Store, id: NodeId) -> Result<(), StoreError>
     Ok(())
 }
 
-/// Takes a node out: what it published of its pods, its blocks, then its entry. Gives the blocks. Whoever is stopped half
-/// way can begin anew: as long as there is anything else, the entry tells whose it is.
+/// Removes a node's endpoints, its blocks and finally its own entry from the store. Returns the freed blocks. An interrupted
+/// removal can be repeated, because the node's entry is deleted last.
 ///
 /// # Errors
-/// [`StoreError::Unavailable`].
+/// Returns [`StoreError::Unavailable`] if the store cannot be accessed.
 pub fn withdraw(store: &dyn Store, id: NodeId) -> Result<Vec<BlockKey>, StoreError> {
     forget_endpoints(store, id)?;
     let mut freed = Vec::new();
@@ -65,7 +66,7 @@ pub fn withdraw(store: &dyn Store, id: NodeId) -> Result<Vec<BlockKey>, StoreErr
                 EntryKey::Block(block) => Some(block),
                 _ => None,
             })),
-            // Another node of the same name took it over.
+            // Another node with the same name has taken over the block.
             Err(StoreError::Conflict { .. }) => {}
             Err(error) => return Err(error),
         }

@@ -21,27 +21,27 @@ pub struct Sqlite {
 }
 
 impl Sqlite {
-    /// Opens the file, or makes it (mode 0600) and its folder (0700).
+    /// Opens the database file. If necessary, creates the file (mode 0600) and its directory (mode 0700).
     ///
     /// # Errors
-    /// [`OpenError`] says what is wrong with the file and what to do.
+    /// Returns an [`OpenError`] that explains what is wrong with the file and how to fix it.
     pub fn open(path: &Path) -> Result<Sqlite, OpenError> {
         Sqlite::open_by(path, boot_clock)
     }
 
-    /// The same with a clock that is handed in.
+    /// Like [`Sqlite::open`], but times leases with `clock`.
     ///
     /// # Errors
-    /// As [`Sqlite::open`].
+    /// Fails in the same cases as [`Sqlite::open`].
     pub fn open_by(path: &Path, clock: Clock) -> Result<Sqlite, OpenError> {
         Ok(Sqlite { database: Arc::new(open::open(path, clock)?) })
     }
 
-    /// From now on no commit of this connection waits for the disk: neither to move the write-ahead log into the file nor
-    /// to begin it anew. Another connection has to [`Sqlite::checkpoint`], and to be closed last.
+    /// Disables automatic checkpoints and syncing on this connection, so that its commits never wait for the disk. Another
+    /// connection must call [`Sqlite::checkpoint`], and that connection must be closed last.
     ///
     /// # Errors
-    /// When SQLite refuses.
+    /// Fails if SQLite rejects the settings.
     pub fn leave_log(&self) -> Result<(), StoreError> {
         self.database.statement(|connection| {
             connection.pragma_update_and_check(None, "wal_autocheckpoint", 0, |_| Ok(()))?;
@@ -50,12 +50,14 @@ impl Sqlite {
         })
     }
 
-    /// Moves the write-ahead log into the file and empties it, as far as nobody is in the way. Others write meanwhile: they
-    /// are only kept out of the second step, which finds nothing left to wait for (sqlite.org/pragma.html#pragma_wal_checkpoint).
-    /// The log is emptied, not written over: after a loss of power, old pages between new ones would be taken for new.
+    /// Copies the write-ahead log into the database file and truncates the log, as far as other connections allow.
+    ///
+    /// Writers can continue during the first, passive step. They are blocked only during the second step, which has almost
+    /// nothing left to copy (sqlite.org/pragma.html#pragma_wal_checkpoint). The log is truncated instead of overwritten,
+    /// because after a power loss old pages between new ones could be mistaken for new pages.
     ///
     /// # Errors
-    /// When the disk refuses.
+    /// Fails on an I/O error.
     pub fn checkpoint(&self) -> Result<(), StoreError> {
         self.database.statement(|connection| {
             for step in ["PRAGMA wal_checkpoint(PASSIVE)", "PRAGMA wal_checkpoint(TRUNCATE)"] {
@@ -67,18 +69,18 @@ impl Sqlite {
         })
     }
 
-    /// Writes (Some) and deletes (None) all of these keys, or none of them. Survives kill -9.
+    /// Atomically writes (`Some`) and deletes (`None`) all of these keys. The result survives `kill -9`.
     ///
     /// # Errors
-    /// As [`Store::put`], whatever the keys held before.
+    /// Fails like [`Store::put`] with [`Expect::Any`].
     pub fn write_all(&self, writes: &[(String, Option<Vec<u8>>)]) -> Result<(), StoreError> {
         self.write_all_as(writes, Durability::Crash)
     }
 
-    /// As [`Sqlite::write_all`]; `durability` says what the writes survive.
+    /// Like [`Sqlite::write_all`], but with the given durability.
     ///
     /// # Errors
-    /// As [`Store::put`], whatever the keys held before.
+    /// Fails like [`Store::put`] with [`Expect::Any`].
     pub fn write_all_as(
         &self,
         writes: &[(String, Option<Vec<u8>>)],
@@ -161,7 +163,7 @@ impl Store for Sqlite {
                 "SELECT key, value, revision FROM entry WHERE key >= ?1 AND key < ?2 ORDER BY key",
             )?;
             let entries = statement.query_map([&range.from, &range.to], entry)?.collect::<Result<_, _>>()?;
-            // A file that was replaced is not read at all.
+            // The history never changes, because reading fails if the file was replaced.
             Ok(Listing { entries, revision, history: History::default() })
         })
     }
@@ -239,7 +241,7 @@ fn write(transaction: &Transaction<'_>, key: &str, value: &[u8]) -> Result<Revis
     Ok(revision)
 }
 
-/// None when there was nothing under `key`.
+/// Deletes `key` if it matches `expect`. Returns the revision of the deletion, or None if the key did not exist.
 fn erase(transaction: &Transaction<'_>, key: &str, expect: Expect) -> Result<Option<Revision>, Fault> {
     if compare(transaction, key, expect)?.is_none() {
         return Ok(None);
@@ -248,7 +250,7 @@ fn erase(transaction: &Transaction<'_>, key: &str, expect: Expect) -> Result<Opt
     Ok(Some(append(transaction, key)?))
 }
 
-/// The revision found under `key`, if `expect` allows it.
+/// Returns the key's current revision, or fails with `Conflict` if it does not match `expect`.
 fn compare(transaction: &Transaction<'_>, key: &str, expect: Expect) -> Result<Option<Revision>, Fault> {
     let found = transaction
         .prepare_cached("SELECT revision FROM entry WHERE key = ?1")?

@@ -1,7 +1,7 @@
-//! Waking watchers in other processes: each has a datagram socket in a folder beside the database.
+//! Wakes watchers in other processes. Each watcher binds a Unix datagram socket in a directory next to the database.
 //!
-//! After a commit the writer sends one byte to every socket there. Pathname sockets work across network
-//! namespaces, and unlike inotify (128 instances an account) they have no limit of their own.
+//! After a commit, the writer sends one byte to every socket in that directory. Pathname sockets work across network
+//! namespaces, and unlike inotify (128 instances per user) they have no limit of their own.
 
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File};
@@ -15,23 +15,23 @@ use std::path::{Path, PathBuf};
 use crate::PRIVATE;
 use crate::lease::boot_clock;
 
-/// A watcher's socket; dropping it removes its file.
+/// The socket on which a watcher is notified of commits. Dropping it removes the socket file.
 #[derive(Debug)]
 pub(crate) struct Bell {
     socket: UnixDatagram,
     path: PathBuf,
 }
 
-/// Whose bells ring for a key. A release that knows no private keys rings all.
+/// The group of watchers to notify when a key changes. Older releases without private keys notify all watchers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Audience {
-    /// Those who follow keys that are not private.
+    /// Watchers of keys that are not private.
     Everybody,
-    /// Those who follow private keys.
+    /// Watchers of private keys.
     Private,
 }
 
-/// Ends the names of bells of those who follow private keys.
+/// The file name suffix of sockets that belong to watchers of private keys.
 const PRIVATE_BELL: &str = ".private";
 
 impl Audience {
@@ -45,15 +45,15 @@ impl Audience {
 }
 
 impl Bell {
-    /// Hangs a new bell into `folder`, which is made if need be; it has rung once already.
+    /// Binds a new notification socket in `folder`, and creates the directory if necessary. The socket starts out readable.
     pub(crate) fn hang(folder: &Path, audience: Audience) -> io::Result<Bell> {
         make_folder(folder)?;
         let dir = File::open(folder)?;
-        // Process ids repeat between pid namespaces and over time, the pair with the clock does not.
+        // Process IDs repeat across PID namespaces and over time, so the name also includes the current time.
         let end = if audience == Audience::Private { PRIVATE_BELL } else { "" };
         let name = format!("{}.{}{end}", std::process::id(), boot_clock()?.as_nanos());
-        // A socket's file exists a moment before the kernel knows the socket, and a writer would take it for a dead
-        // one: so it is bound under a name that writers pass over.
+        // The socket file appears just before the socket can receive, and a writer could remove it as stale. So bind it under a
+        // hidden name that writers skip, and then rename it.
         let hidden = format!(".{name}");
         let socket = UnixDatagram::bind(through(&dir, OsStr::new(&hidden)))?;
         let bell = Bell { socket, path: folder.join(&name) };
@@ -63,7 +63,7 @@ impl Bell {
         Ok(bell)
     }
 
-    /// Takes in every byte that was sent, so that the descriptor is quiet until the next one.
+    /// Discards all pending notifications, so that the socket is not readable until the next one arrives.
     pub(crate) fn drain(&self) -> io::Result<()> {
         let mut byte = [0];
         loop {
@@ -85,14 +85,14 @@ impl AsFd for Bell {
 
 impl Drop for Bell {
     fn drop(&mut self) {
-        // Already gone if the whole folder was removed; otherwise the next writer sweeps it.
+        // This fails if the whole directory was removed. After any other failure, the next writer removes the stale file.
         let _ = fs::remove_file(&self.path);
     }
 }
 
-/// Rings the bells of an audience in `folder`, and removes those whose owner is dead.
+/// Notifies the watchers of `audience` that have a socket in `folder`, and removes the sockets of dead processes.
 ///
-/// The commit is done, so a failure here is only told to the log.
+/// A failure is only logged, because the commit has already succeeded.
 pub(crate) fn ring(folder: &Path, audience: Audience) {
     if let Err(error) = ring_all(folder, audience) {
         tracing::warn!(folder = %folder.display(), %error, "cannot notify store watchers; they will see the change at their next poll");
@@ -117,8 +117,8 @@ fn ring_all(folder: &Path, audience: Audience) -> io::Result<()> {
 
 fn ring_one(sender_of_all: &UnixDatagram, dir: &File, folder: &Path, name: &OsStr) {
     let sent = send(sender_of_all, dir, name).or_else(|error| match error.kind() {
-        // Either the receiver's queue is full, or ours is with what others have not yet taken in: a fresh
-        // sender tells which.
+        // Either the receiver's queue is full, or the shared sender's buffer is full of datagrams that other watchers have not
+        // read. Retry with a new socket to tell these cases apart.
         ErrorKind::WouldBlock => send(&sender()?, dir, name),
         _ => Err(error),
     });
@@ -134,7 +134,7 @@ fn ring_one(sender_of_all: &UnixDatagram, dir: &File, folder: &Path, name: &OsSt
     }
 }
 
-/// Rings a bell of which a writer may know already: one whose queue is full has rung.
+/// Notifies one socket. A full queue counts as success, because it means that writers have already notified the socket.
 fn ring_once(dir: &File, name: &OsStr) -> io::Result<()> {
     match send(&sender()?, dir, name) {
         Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(()),
@@ -159,7 +159,7 @@ fn make_folder(folder: &Path) -> io::Result<()> {
     }
 }
 
-/// A socket's address holds 108 bytes of path (unix(7)), so deep folders are named by descriptor.
+/// Returns a short path to `name` through `/proc/self/fd`, because a socket address holds only 108 bytes of path (unix(7)).
 fn through(dir: &File, name: &OsStr) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd())).join(name)
 }

@@ -1,4 +1,4 @@
-//! Watching: the log of revisions, its bound, and reading on from where one was.
+//! Watches for the SQLite driver, based on a bounded log of revisions.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use crate::database::{Database, Fault, from_column, to_column};
 use crate::wake::{Audience, Bell};
 use crate::{Change, Entry, PRIVATE, Revision, StoreError, Watch};
 
-/// How many revisions the SQLite driver remembers; a watch further behind is told to list anew.
+/// Number of revisions that the SQLite driver keeps. A watch that falls further behind must list again.
 pub const LOG_KEEP: u64 = 10_000;
 
 /// A watch on the SQLite driver.
@@ -34,7 +34,7 @@ impl SqliteWatch {
 
 impl Watch for SqliteWatch {
     fn changes(&mut self) -> Result<Vec<Change>, StoreError> {
-        // Drained first: a write during the reading rings again.
+        // Drain the notifications before reading, so that a write during the read wakes the watch again.
         self.database.tell(self.bell.drain().map_err(Fault::from))?;
         let (changes, last) = self.database.read(|transaction| {
             let log = Log::read(transaction)?;
@@ -56,28 +56,29 @@ impl AsFd for SqliteWatch {
     }
 }
 
-/// The keys that begin with a prefix, as bounds of an index scan: from the first, up to and without the second.
+/// The half-open key range `from..to` that covers all keys with a prefix, for use in an index scan.
 pub(crate) struct Range {
     pub(crate) from: String,
     pub(crate) to: String,
 }
 
 impl Range {
-    /// Keys are printable ASCII, so DEL sorts behind every continuation of the prefix. Private keys are behind all others.
+    /// Returns the range for `prefix`. Keys are printable ASCII, so the prefix followed by DEL is an upper bound. The range of
+    /// the empty prefix ends before the private keys, which sort last.
     pub(crate) fn of(prefix: &str) -> Range {
         let to = if prefix.is_empty() { PRIVATE.to_owned() } else { format!("{prefix}\x7f") };
         Range { from: prefix.to_owned(), to }
     }
 }
 
-/// The revision of the whole store.
+/// Returns the latest revision of the whole store.
 pub(crate) fn store_revision(transaction: &Transaction<'_>) -> rusqlite::Result<Revision> {
     transaction
         .prepare_cached("SELECT coalesce(max(revision), 0) FROM log")?
         .query_row([], |row| row.get(0).map(from_column))
 }
 
-/// Gives a change of `key` its revision, and forgets the oldest.
+/// Logs a change of `key` and returns its revision. Deletes the log rows that are older than [`LOG_KEEP`] revisions.
 pub(crate) fn append(transaction: &Transaction<'_>, key: &str) -> rusqlite::Result<Revision> {
     transaction.prepare_cached("INSERT INTO log (key) VALUES (?1)")?.execute([key])?;
     // The newest row is never deleted, so the row id goes up by one each time.
@@ -87,7 +88,7 @@ pub(crate) fn append(transaction: &Transaction<'_>, key: &str) -> rusqlite::Resu
     Ok(revision)
 }
 
-/// The revisions that the log still knows.
+/// The range of revisions that the log still contains.
 struct Log {
     oldest: Revision,
     newest: Revision,
@@ -95,7 +96,8 @@ struct Log {
 
 impl Log {
     fn read(transaction: &Transaction<'_>) -> rusqlite::Result<Log> {
-        // Two subqueries: each is one look at the end of the tree, both at once would be a scan.
+        // With separate subqueries, each is a single lookup at one end of the B-tree. min and max in one query would scan the
+        // table.
         transaction
             .prepare_cached(
                 "SELECT coalesce((SELECT min(revision) FROM log), 0), coalesce((SELECT max(revision) FROM log), 0)",
@@ -105,13 +107,14 @@ impl Log {
             })
     }
 
-    /// Whether every change after `last` is known. One who is ahead of the log knew another store.
+    /// Returns true if the log contains every change after `last`. If `last` is newer than the log, it came from a different
+    /// store.
     fn continues(&self, last: Revision) -> bool {
         last <= self.newest && self.oldest.0 <= last.0.saturating_add(1)
     }
 }
 
-/// An entry that is gone was deleted: the snapshot has each key's last state.
+/// Returns the latest change of each key in `range` that changed after `last`. A logged key that has no entry was deleted.
 fn read_on(transaction: &Transaction<'_>, last: Revision, range: &Range) -> rusqlite::Result<Vec<Change>> {
     let mut statement = transaction.prepare_cached(
         "SELECT changed.key, changed.revision, entry.value

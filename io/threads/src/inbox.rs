@@ -1,4 +1,4 @@
-//! Commands for a thread that sleeps until a descriptor is ready.
+//! A command queue for a thread that sleeps in `poll(2)`.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -10,24 +10,24 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 
-/// Sends commands to a thread, and wakes it.
+/// The sending end of the queue. Sending a command wakes the receiving thread.
 #[derive(Debug)]
 pub struct Commands<T> {
     sender: Sender<T>,
     wake: Arc<EventFd>,
 }
 
-/// The thread's end.
+/// The receiving end of the queue, owned by the worker thread.
 #[derive(Debug)]
 pub struct Inbox<T> {
     receiver: Receiver<T>,
     wake: Arc<EventFd>,
 }
 
-/// Makes both ends.
+/// Creates a queue, and returns its sending and receiving ends.
 ///
 /// # Errors
-/// When there is no descriptor for it.
+/// Fails if the eventfd cannot be created.
 pub fn open<T>() -> io::Result<(Commands<T>, Inbox<T>)> {
     let wake = EventFd::from_value_and_flags(0, EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;
     let (wake, (sender, receiver)) = (Arc::new(wake), channel());
@@ -35,7 +35,7 @@ pub fn open<T>() -> io::Result<(Commands<T>, Inbox<T>)> {
 }
 
 impl<T> Commands<T> {
-    /// Sends a command. A thread that has ended takes no more.
+    /// Sends a command. The command is dropped if the receiving thread has exited.
     pub fn send(&self, command: T) {
         if self.sender.send(command).is_ok() {
             let _ = self.wake.write(1);
@@ -44,28 +44,29 @@ impl<T> Commands<T> {
 }
 
 impl<T> Inbox<T> {
-    /// Waits until there is a command, one of the descriptors is ready, or the time is over, if there is a limit.
+    /// Waits until a command arrives, one of `descriptors` is ready, or the optional timeout `limit` expires.
     ///
     /// # Errors
-    /// When the kernel cannot wait for them.
+    /// Fails if poll(2) fails.
     pub fn wait<'a>(&'a self, descriptors: &mut Vec<PollFd<'a>>, limit: Option<Duration>) -> io::Result<()> {
         descriptors.push(PollFd::new(self.wake.as_fd(), PollFlags::POLLIN));
         let timeout = limit.map_or(PollTimeout::NONE, |time| {
-            // Rounded up, so as not to wake just before.
+            // Round up, so that the thread does not wake just before the deadline.
             PollTimeout::try_from(time.as_millis() + 1).unwrap_or(PollTimeout::MAX)
         });
         match poll(descriptors, timeout) {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(errno) => return Err(errno.into()),
         }
-        // Most wake-ups are of packets, for which this call would be a large part of the work.
+        // Read the eventfd only if it is ready. Most wake-ups are for packets, where an extra system call would be a large part
+        // of the cost.
         if descriptors.last().is_some_and(|wake| wake.any() != Some(false)) {
             let _ = self.wake.read();
         }
         Ok(())
     }
 
-    /// Returns the next command; None if there is none.
+    /// Returns the next command without blocking, or None if the queue is empty.
     pub fn take(&self) -> Option<T> {
         self.receiver.try_recv().ok()
     }

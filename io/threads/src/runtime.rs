@@ -1,4 +1,4 @@
-//! A thread with a runtime of its own, for callers that know of none.
+//! A thread that runs a Tokio runtime for synchronous callers.
 
 use std::future::Future;
 use std::io;
@@ -8,7 +8,7 @@ use std::thread::{self, JoinHandle};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
-/// The thread; it ends with this.
+/// A thread with its own Tokio runtime. Dropping this value stops the thread.
 pub struct Runtime {
     handle: Handle,
     stop: Option<oneshot::Sender<()>>,
@@ -16,18 +16,18 @@ pub struct Runtime {
 }
 
 impl Runtime {
-    /// Starts the thread, under this name.
+    /// Starts the runtime on a new thread with this name.
     ///
     /// # Errors
-    /// When the system has no room for another thread or descriptor.
+    /// Fails if the system cannot create the thread or the runtime's file descriptors.
     pub fn start(name: &str) -> io::Result<Runtime> {
-        // Names are looked up on a thread beside it, which ends soon after.
+        // DNS lookups run on short-lived blocking threads.
         let runtime =
             Builder::new_current_thread().enable_io().enable_time().max_blocking_threads(2).build()?;
         let handle = runtime.handle().clone();
         let (stop, stopped) = oneshot::channel::<()>();
         let run = move || {
-            // That nobody is left to say stop means the same.
+            // A dropped sender also means stop.
             let _ = runtime.block_on(stopped);
             runtime.shutdown_background();
         };
@@ -35,17 +35,17 @@ impl Runtime {
         Ok(Runtime { handle, stop: Some(stop), thread: Some(thread) })
     }
 
-    /// Has the thread do something, and waits for it; None if the thread has ended.
+    /// Runs `work` on the runtime's thread, and blocks until it finishes. Returns None if the thread has exited.
     pub fn wait<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> Option<T> {
         let (done, outcome) = sync_channel(1);
         self.handle.spawn(async move {
-            // Nobody waits for it only if the caller is gone.
+            // Sending fails only if the caller is gone.
             let _ = done.send(work.await);
         });
         outcome.recv().ok()
     }
 
-    /// Has the thread do something, until the handle is told to stop.
+    /// Runs `work` on the runtime's thread in the background. The returned handle can abort it.
     pub fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) -> tokio::task::AbortHandle {
         self.handle.spawn(work).abort_handle()
     }
@@ -55,7 +55,7 @@ impl Drop for Runtime {
     fn drop(&mut self) {
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {
-            // A panic there was told when it happened.
+            // A panic in the thread was already printed when it happened.
             let _ = thread.join();
         }
     }

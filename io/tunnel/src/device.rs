@@ -17,34 +17,34 @@ use tracing::{info, warn};
 
 use crate::{TunnelError, sys};
 
-/// Where TUN and TAP devices are made.
+/// The device node through which TUN and TAP devices are created.
 const TUN: &str = "/dev/net/tun";
-/// How long it takes until a device that cannot be opened is tried again.
+/// Delay before the next attempt to open a device after a failure.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// What the packets of a device begin with.
+/// The layer of a device's packets: IP for TUN, Ethernet for TAP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Layer {
     Ip,
     Ethernet,
 }
 
-/// A device that is opened again if somebody has deleted it.
+/// A TUN or TAP device that is recreated if another process deletes it.
 #[derive(Debug)]
 pub(crate) struct Port {
     layer: Layer,
-    /// Other threads have queues of the device, too.
+    /// True if the device is multi-queue, with one queue for each thread.
     has_queues: bool,
     device: Option<Device>,
-    /// When a device that is not open is opened.
+    /// The time of the next attempt to open the device while it is closed.
     open_at: Moment,
 }
 
-/// A queue of a device. Never waits.
+/// One non-blocking queue of a TUN or TAP device.
 #[derive(Debug)]
 pub(crate) struct Device {
     file: File,
-    /// It takes super-packets of UDP, too: since Linux 6.2.
+    /// True if the device supports UDP segmentation offload (Linux 6.2 and later).
     pub(crate) takes_udp: bool,
 }
 
@@ -62,17 +62,18 @@ impl Port {
         Port { layer, has_queues, device, open_at }
     }
 
-    /// Readable when packets wait. None while the device is not open.
+    /// Returns the descriptor to poll for packets, or None while the device is closed.
     pub(crate) fn fd(&self) -> Option<BorrowedFd<'_>> {
         self.device.as_ref().map(|device| device.file.as_fd())
     }
 
-    /// When [`Port::read`] has something to do without a packet.
+    /// Returns the time at which [`Port::read`] must be called to reopen the device, or None if the device is open.
     pub(crate) fn deadline(&self) -> Option<Moment> {
         self.device.is_none().then_some(self.open_at)
     }
 
-    /// Reads a packet, with the kernel's header before it. None if there is none.
+    /// Reads one packet, including its virtio-net header. Returns None if no packet is waiting. Reopens a closed device when
+    /// that is due.
     pub(crate) fn read<'a>(&mut self, buffer: &'a mut [u8], now: Moment) -> Option<&'a [u8]> {
         if self.device.is_none() && now >= self.open_at {
             self.open(now);
@@ -88,7 +89,7 @@ impl Port {
         }
     }
 
-    /// Hands a packet to the kernel. One that it refuses is lost, as on any link.
+    /// Writes a packet to the device. If the kernel rejects the packet, it is lost, as on any link.
     pub(crate) fn write(&self, packet: &Packet<'_>) {
         if let Some(device) = &self.device {
             let slices: Vec<IoSlice<'_>> = packet.slices().map(IoSlice::new).collect();
@@ -111,7 +112,7 @@ impl Port {
 }
 
 impl Device {
-    /// Opens the device, and makes it if there is none. It stays when it is closed.
+    /// Opens the device and sets it up, creating it if necessary. The device persists after it is closed.
     pub(crate) fn open(layer: Layer, has_queues: bool) -> Result<Device, TunnelError> {
         let name = layer.device();
         let device = Device::attach(layer, has_queues);

@@ -1,12 +1,12 @@
-//! The sleeve's I/O: a TUN device for IP packets, a TAP device for Ethernet frames, UDP sockets, and threads that carry packets
-//! between them through an [`Engine`](tartan_tunnel::Engine).
+//! I/O for the userspace tunnel (sleeve): a TUN device for IP packets, a TAP device for Ethernet frames, UDP sockets, and
+//! threads that move packets between them through an [`Engine`](tartan_tunnel::Engine).
 //!
-//! Packets never pass the agent's event loop. One thread is enough for a stream; more help where several peers are served at
-//! once. Each has a queue of the device and sockets of its own, and talks to the thread with the same number on the peer, so
-//! the packets of a flow stay in order.
+//! Packets never pass through the agent's event loop. One thread is enough for a single stream, and more threads help when
+//! several peers are active at once. Each thread has its own device queue and sockets, and sends to the peer's thread with the
+//! same number, so the packets of a flow stay in order.
 //!
-//! The devices outlive the process with their addresses and routes, so packets pass again as soon as the next process has
-//! started the tunnel and named the peers.
+//! The devices, with their addresses and routes, outlive the process. Traffic resumes as soon as the next process has started
+//! the tunnel and set the peers.
 
 mod device;
 mod socket;
@@ -25,46 +25,45 @@ use thiserror::Error;
 pub use tartan_tunnel::{DropReason, Drops, Event, TunnelPeer};
 pub use tunnel::Tunnel;
 
-/// What a tunnel is made with.
+/// The configuration of a tunnel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// This node.
+    /// The ID of this node.
     pub node: NodeId,
-    /// The addresses that datagrams leave from and arrive at, one for each family at most. They may come later.
+    /// The local addresses for sending and receiving datagrams, at most one per address family. They need not be assigned to an
+    /// interface yet.
     pub listen: Vec<SocketAddr>,
-    /// The MTU of the link that datagrams leave by.
+    /// The MTU of the underlay link that carries the datagrams.
     pub mtu: Mtu,
-    /// How many threads there are, at least 1. It can only change once the device is deleted.
+    /// Number of threads and device queues, at least 1. Changing it requires deleting the device first.
     pub queues: u8,
-    /// A random number.
+    /// A random seed for the tokens that make probe replies hard to forge.
     pub random: u64,
 }
 
-/// Why a tunnel cannot work.
+/// An error that prevents the tunnel from working.
 #[derive(Debug, Error)]
 pub enum TunnelError {
-    /// There is no such device to be had.
+    /// The TUN or TAP device cannot be opened or created.
     #[error("cannot open the device {name}: {source}{}", device_hint(name, source))]
     Device {
-        /// The device.
         name: IfName,
         /// The kernel's error.
         #[source]
         source: io::Error,
     },
-    /// A device cannot be set up, or deleted.
+    /// A device cannot be set up or deleted.
     #[error("cannot configure a device of the userspace tunnel (sleeve)")]
     Link(#[from] KernelError),
-    /// The port cannot be listened at.
+    /// The UDP socket cannot be opened or bound.
     #[error("cannot listen on {address} for the userspace tunnel (sleeve): {source}{}", listen_hint(source))]
     Listen {
-        /// The address and port.
         address: SocketAddr,
         /// The kernel's error.
         #[source]
         source: io::Error,
     },
-    /// There is no thread or descriptor for it.
+    /// The system cannot create a worker thread or its eventfd.
     #[error("cannot start a thread for the userspace tunnel (sleeve)")]
     Start(#[source] io::Error),
 }

@@ -13,10 +13,10 @@ use tartan_tunnel::Datagrams;
 use crate::TunnelError;
 use tartan_kernel::buffers;
 
-/// Room for datagrams that wait, in bytes. The usual 200 KB hold three super-packets.
+/// Size of the socket's send and receive buffers, in bytes. The usual 200 KB hold only three 64 KB GSO packets.
 const ROOM: usize = 8 << 20;
 
-/// A socket of one family, bound to one of this node's addresses.
+/// A UDP socket of one address family, bound to one of this node's addresses.
 #[derive(Debug)]
 pub(crate) struct DatagramSocket {
     socket: UdpSocket,
@@ -24,8 +24,8 @@ pub(crate) struct DatagramSocket {
     is_ipv4: bool,
 }
 
-/// Opens the sockets of all queues: one for each address. Of several with the same address, a frame comes to the one that it
-/// names.
+/// Opens one socket per listen address for each queue. Among the sockets that share an address, a datagram goes to the queue
+/// named in its header.
 pub(crate) fn open(listen: &[SocketAddr], queues: u8) -> Result<Vec<Vec<DatagramSocket>>, TunnelError> {
     let mut all: Vec<Vec<DatagramSocket>> = (0..queues).map(|_| Vec::new()).collect();
     for &address in listen {
@@ -47,7 +47,7 @@ impl DatagramSocket {
             socket.set_only_v6(true)?;
         }
         setsockopt(&socket, sockopt::ReusePort, &is_shared)?;
-        // The address may come later.
+        // Allow binding to an address that is not yet assigned to an interface.
         setsockopt(&socket, sockopt::IpFreebind, &true)?;
         buffers::set_receive_buffer(&socket, ROOM)?;
         buffers::set_send_buffer(&socket, ROOM)?;
@@ -59,27 +59,29 @@ impl DatagramSocket {
 
     fn prepare(socket: &UdpSocket) -> io::Result<UdpSocketState> {
         let state = UdpSocketState::new(UdpSockRef::from(socket))?;
-        // Nobody needs them, and the kernel would stamp all packets of the machine (`net_enable_timestamp`).
+        // Disable receive timestamps. They are not needed, and would make the kernel timestamp every packet on the machine
+        // (`net_enable_timestamp`).
         setsockopt(socket, sockopt::ReceiveTimestampns, &false)?;
         Ok(state)
     }
 
-    /// Readable when datagrams wait.
+    /// Returns the descriptor to poll for incoming datagrams.
     pub(crate) fn fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
 
-    /// Whether it can send there.
+    /// Returns true if `address` has the same address family as this socket.
     pub(crate) fn reaches(&self, address: SocketAddr) -> bool {
         self.is_ipv4 == address.is_ipv4()
     }
 
-    /// Fills the buffers with datagrams that wait, and returns how many it filled.
+    /// Receives waiting datagrams into `buffers`, and returns the number of buffers filled.
     pub(crate) fn receive(&self, buffers: &mut [IoSliceMut<'_>], metas: &mut [RecvMeta]) -> usize {
         self.state.recv(UdpSockRef::from(&self.socket), buffers, metas).unwrap_or(0)
     }
 
-    /// Sends datagrams. Returns false if they are too large for the link. Any other error loses them, as the way may do, too.
+    /// Sends a batch of datagrams. Returns false if they are too large for the link. Any other error drops them silently, as
+    /// the network may also do.
     pub(crate) fn send(&mut self, datagrams: &Datagrams<'_>) -> bool {
         let is_train = datagrams.bytes.len() > datagrams.size;
         let could_segment = self.state.max_gso_segments() > 1;
@@ -89,12 +91,13 @@ impl DatagramSocket {
         } else {
             self.transmit(datagrams, datagrams.bytes)
         };
-        // The card cannot cut them, or something else is wrong: until Linux 6.14 too large ones are the same error.
+        // Retry without GSO. The NIC may not support it, or the cause may be different: before Linux 6.14, oversized datagrams
+        // give the same error.
         if is_cut_by_kernel && matches!(errno(&sent), Some(libc::EINVAL | libc::EIO)) {
             sent = self.send_each(datagrams);
         }
-        // quinn-udp disables segmentation for good after any such error, also for a single datagram to a blackhole route. That is
-        // right only if the same datagrams passed one by one.
+        // quinn-udp disables GSO permanently after any such error, even for a single datagram to a blackhole route. That is
+        // correct only if sending the datagrams one by one succeeded, so enable GSO again otherwise.
         if sent.is_err()
             && could_segment
             && self.state.max_gso_segments() == 1
@@ -126,8 +129,8 @@ fn errno(result: &io::Result<()>) -> Option<i32> {
     result.as_ref().err()?.raw_os_error()
 }
 
-/// Has the kernel choose among sockets with one address by the third byte of a datagram, which names the queue
-/// (`SO_ATTACH_REUSEPORT_CBPF`, socket(7)). They count in the order in which they were bound.
+/// Makes the kernel choose among the sockets that share an address by the datagram's third byte, which is the queue number
+/// (`SO_ATTACH_REUSEPORT_CBPF`, socket(7)). Sockets are numbered in the order in which they were bound.
 fn steer(socket: &UdpSocket, queues: u8) -> io::Result<()> {
     // BPF_LD | BPF_B | BPF_ABS, BPF_ALU | BPF_MOD | BPF_K, BPF_RET | BPF_A (linux/bpf_common.h).
     let mut steps = [(0x30, 2), (0x94, queues.into()), (0x16, 0)].map(|(code, k)| libc::sock_filter {

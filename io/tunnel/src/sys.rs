@@ -1,4 +1,4 @@
-//! Requests to TUN devices (Documentation/networking/tuntap.rst).
+//! ioctls for TUN and TAP devices (Documentation/networking/tuntap.rst).
 
 use std::fs::File;
 use std::io;
@@ -8,11 +8,11 @@ use std::os::fd::AsRawFd;
 use nix::libc;
 use tartan_model::IfName;
 
-/// Attaches a descriptor of `/dev/net/tun` to a device, which is made if there is none of this name.
+/// Attaches a descriptor of `/dev/net/tun` to the named device, and creates the device if it does not exist.
 pub(crate) fn attach(tun: &File, name: &IfName, flags: i32) -> io::Result<()> {
-    // SAFETY: an ifreq is made of numbers, for each of which zero is a value.
+    // SAFETY: an ifreq is plain C data, for which all zeros is a valid value.
     let mut request: libc::ifreq = unsafe { zeroed() };
-    // Shorter than the field, so that a zero follows.
+    // The name is shorter than the field, so it stays NUL-terminated.
     for (to, from) in request.ifr_name.iter_mut().zip(name.as_str().bytes()) {
         *to = from as libc::c_char;
     }
@@ -21,16 +21,16 @@ pub(crate) fn attach(tun: &File, name: &IfName, flags: i32) -> io::Result<()> {
     check(unsafe { libc::ioctl(tun.as_raw_fd(), libc::TUNSETIFF, &raw mut request) })
 }
 
-/// Tells the kernel what it may leave to the reader of a device: `TUN_F_` flags.
+/// Sets the offloads (`TUN_F_*` flags) that the reader of the device can handle.
 pub(crate) fn set_offload(tun: &File, flags: libc::c_uint) -> io::Result<()> {
-    // SAFETY: the request takes a number, and the descriptor is open.
+    // SAFETY: this ioctl takes an integer, not a pointer, and the descriptor is open.
     check(unsafe { libc::ioctl(tun.as_raw_fd(), libc::TUNSETOFFLOAD, libc::c_ulong::from(flags)) })
 }
 
-/// Has a device stay when its last descriptor is closed.
+/// Makes the device persist after its last descriptor is closed.
 pub(crate) fn persist(tun: &File) -> io::Result<()> {
     let persists: libc::c_ulong = 1;
-    // SAFETY: the request takes a number, and the descriptor is open.
+    // SAFETY: this ioctl takes an integer, not a pointer, and the descriptor is open.
     check(unsafe { libc::ioctl(tun.as_raw_fd(), libc::TUNSETPERSIST, persists) })
 }
 

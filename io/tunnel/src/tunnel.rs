@@ -1,4 +1,4 @@
-//! The tunnel as the agent sees it.
+//! The interface through which the agent controls the tunnel.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,17 +15,18 @@ use crate::device::{Device, Layer, Port};
 use crate::worker::{self, Command, Report, Worker};
 use crate::{Config, TunnelError, socket};
 
-/// A running tunnel. Dropped, it leaves the devices behind for the next one.
+/// A running tunnel. Dropping it stops the threads, but leaves the devices in place for the next tunnel.
 pub struct Tunnel {
     threads: Vec<(Commands<Command>, JoinHandle<()>)>,
 }
 
 impl Tunnel {
-    /// Opens device and sockets. `report` is called by the threads, which wait for it. Keys from before must not be used for
-    /// it: frames that were recorded then would count again.
+    /// Opens the device and the sockets, and starts the worker threads. The workers call `report` and block until it returns.
+    ///
+    /// Do not reuse the keys of a previous tunnel, because frames recorded earlier could then be replayed.
     ///
     /// # Errors
-    /// When there is no TUN device to be had, the port is in use, or the system has no room for a thread.
+    /// Fails if the TUN device cannot be opened, the port is in use, or a thread cannot be created.
     pub fn start(
         config: Config,
         report: impl Fn(Event) + Send + Sync + 'static,
@@ -61,32 +62,32 @@ impl Tunnel {
         Ok(tunnel)
     }
 
-    /// Replaces the peers. They are in use when this returns.
+    /// Replaces the set of peers, and waits until all threads use the new set.
     pub fn set(&self, peers: BTreeMap<NodeId, TunnelPeer>) {
         let (peers, (sender, in_use)) = (Arc::new(peers), channel());
         for (commands, _) in &self.threads {
             commands.send(Command::Set(peers.clone(), sender.clone()));
         }
         drop(sender);
-        // Nothing is ever sent: it ends with the last sender.
+        // Nothing is sent on this channel. `recv` returns when the last worker has dropped its sender.
         let _ = in_use.recv();
     }
 
-    /// Opens the TAP device for the frames of a segment over all nodes, or closes it. It stays in the kernel, so whoever wants it gone
-    /// deletes it after that.
+    /// Opens or closes the TAP device that carries the cluster-wide Ethernet segment. Closing leaves the device in the kernel,
+    /// and the caller may delete it afterward.
     pub fn use_segment(&self, is_used: bool) {
         self.threads.iter().for_each(|(commands, _)| commands.send(Command::UseSegment(is_used)));
     }
 
-    /// Sends a datagram of a handshake, to a peer that does not answer also through others. One that cannot be sent is lost, as on its
-    /// way.
+    /// Sends a handshake datagram. If the peer is not responding, the datagram is also relayed through other peers. A datagram
+    /// that cannot be sent is dropped silently.
     pub fn send_handshake(&self, to: SocketAddr, datagram: Vec<u8>) {
         if let Some((commands, _)) = self.threads.first() {
             commands.send(Command::Handshake(to, datagram));
         }
     }
 
-    /// How many packets and frames were dropped since the start, by reason. Waits for the threads.
+    /// Returns the number of packets and frames dropped since the start, by reason. Blocks until all threads have answered.
     pub fn drops(&self) -> Drops {
         let ask = |(commands, _): &(Commands<Command>, JoinHandle<()>)| {
             let (sender, answer) = channel();
@@ -101,10 +102,10 @@ impl Tunnel {
         all
     }
 
-    /// Ends the tunnel for good, and deletes the devices with their addresses and routes.
+    /// Stops the tunnel permanently, and deletes the devices with their addresses and routes.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// Fails if the kernel cannot delete a device.
     pub fn remove(self) -> Result<(), TunnelError> {
         drop(self);
         let mut links = Rtnl::open()?;
@@ -124,7 +125,8 @@ impl Drop for Tunnel {
     }
 }
 
-/// All threads learn the same of the way to peers; one of them reports it.
+/// Wraps `report` so that it passes on only handshake events. All threads learn the same state of the paths to peers, so only
+/// the first thread reports that state.
 fn only_handshakes(report: Report) -> Report {
     Arc::new(move |event| {
         if matches!(event, Event::Handshake(..)) {

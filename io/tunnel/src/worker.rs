@@ -1,4 +1,4 @@
-//! A thread that carries packets.
+//! The worker thread that moves packets between the devices and the sockets.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSliceMut};
@@ -18,21 +18,21 @@ use tracing::warn;
 use crate::device::{Layer, Port};
 use crate::socket::DatagramSocket;
 
-/// How many packets are read from a device before others get their turn.
+/// Maximum number of packets read from one device before the other devices and sockets are served.
 const BATCH: usize = 64;
-/// Room for the longest packet and the kernel's header before it.
+/// Buffer size for the largest packet plus its virtio-net header.
 const LONGEST: usize = 66_000;
-/// Buffers for datagrams that are received by one call, and the bytes of each: what the kernel joins at most.
+/// Number of buffers filled by one receive call. Each has `BUFFER` bytes, the most that the kernel coalesces with GRO.
 const BUFFERS: usize = 4;
 const BUFFER: usize = 1 << 16;
 
-/// Takes events of all threads.
+/// Callback that receives the events of all worker threads.
 pub(crate) type Report = Arc<dyn Fn(Event) + Send + Sync>;
 
 pub(crate) enum Command {
-    /// These are the peers now. The sender is dropped once they are in use.
+    /// Replaces the peers. The worker drops the sender once the new peers are in use.
     Set(Arc<BTreeMap<NodeId, TunnelPeer>>, Sender<()>),
-    /// Whether frames of a segment over all nodes are carried.
+    /// Enables or disables carrying the frames of the cluster-wide Ethernet segment.
     UseSegment(bool),
     Handshake(SocketAddr, Vec<u8>),
     Drops(Sender<Drops>),
@@ -42,11 +42,11 @@ pub(crate) enum Command {
 pub(crate) struct Worker {
     pub(crate) engine: Engine,
     pub(crate) sockets: Vec<DatagramSocket>,
-    /// For IP packets.
+    /// The TUN device for IP packets.
     pub(crate) packets: Port,
-    /// For Ethernet frames, if any are carried.
+    /// The TAP device for Ethernet frames, if the segment is in use.
     pub(crate) frames: Option<Port>,
-    /// Other threads have queues of the devices, too.
+    /// True if the devices are multi-queue, with one queue for each thread.
     pub(crate) has_queues: bool,
     pub(crate) inbox: Inbox<Command>,
     pub(crate) report: Report,
@@ -54,13 +54,13 @@ pub(crate) struct Worker {
     pub(crate) buffers: Vec<Vec<u8>>,
 }
 
-/// The time since the machine started.
+/// Returns the monotonic time since boot.
 #[expect(clippy::disallowed_methods, reason = "this clock does not jump")]
 pub(crate) fn now() -> Moment {
     clock_gettime(ClockId::CLOCK_MONOTONIC).map_or(Moment::ZERO, Duration::from)
 }
 
-/// The buffers of a thread: for a packet of the device, and for datagrams.
+/// Allocates a worker's buffers: one for a packet from the device, and several for received datagrams.
 pub(crate) fn buffers() -> (Vec<u8>, Vec<Vec<u8>>) {
     (vec![0; LONGEST], (0..BUFFERS).map(|_| vec![0; BUFFER]).collect())
 }
@@ -97,7 +97,7 @@ impl Worker {
         self.frames = before.or_else(|| is_used.then(open));
     }
 
-    /// Sends what waits at the devices. Returns whether there was something.
+    /// Reads waiting packets from the devices, and sends them to peers. Returns true if there were any.
     fn read_devices(&mut self, now: Moment) -> bool {
         let Worker { engine, packets, frames, sockets, packet, .. } = self;
         let mut wire = |datagrams: &Datagrams<'_>| transmit(sockets, datagrams);
@@ -109,7 +109,7 @@ impl Worker {
         of_ip || of_ethernet
     }
 
-    /// Takes in what has come from peers. Returns whether there was something.
+    /// Receives datagrams from peers, and writes their packets to the devices. Returns true if any datagram arrived.
     fn read_sockets(&mut self, now: Moment) -> bool {
         let Worker { engine, packets, frames, sockets, buffers, .. } = self;
         let mut is_busy = false;
@@ -119,7 +119,7 @@ impl Worker {
                 buffers.iter_mut().map(|buffer| IoSliceMut::new(buffer)).collect();
             let count = socket.receive(&mut slices, &mut metas);
             for (buffer, meta) in buffers.iter_mut().zip(metas.iter().take(count)) {
-                // Without the flow label and the link of IPv6, as peers are configured.
+                // Strip the IPv6 flow label and scope ID, so that the address matches the peer's configured address.
                 let from = SocketAddr::new(meta.addr.ip(), meta.addr.port());
                 let arrival = Arrival { from, ecn: meta.ecn.map_or(0, |ecn| ecn as u8), size: meta.stride };
                 let datagrams = buffer.get_mut(..meta.len).unwrap_or_default();
@@ -140,7 +140,7 @@ impl Worker {
         engine.flush(now, &mut |datagrams| transmit(sockets, datagrams));
     }
 
-    /// Waits until there is something to do.
+    /// Waits for a packet, a datagram, a command or the next deadline.
     fn sleep(&self) -> io::Result<()> {
         let devices = || [&self.packets].into_iter().chain(&self.frames);
         let sockets = self.sockets.iter().map(DatagramSocket::fd);
@@ -154,7 +154,7 @@ impl Worker {
     }
 }
 
-/// Has up to a batch of packets of a device sent. Returns whether there was one.
+/// Reads up to `BATCH` packets from a device, and passes each to `send`. Returns true if there were any.
 fn read(port: &mut Port, buffer: &mut [u8], now: Moment, mut send: impl FnMut(&[u8])) -> bool {
     let mut count = 0;
     while count < BATCH
@@ -166,7 +166,8 @@ fn read(port: &mut Port, buffer: &mut [u8], now: Moment, mut send: impl FnMut(&[
     count > 0
 }
 
-/// Sends datagrams by the socket of their family. Without one they are lost.
+/// Sends datagrams through the socket of their address family, or drops them if there is no such socket. Returns false if they
+/// are too large for the link.
 fn transmit(sockets: &mut [DatagramSocket], datagrams: &Datagrams<'_>) -> bool {
     let socket = sockets.iter_mut().find(|socket| socket.reaches(datagrams.to));
     socket.is_none_or(|socket| socket.send(datagrams))

@@ -1,4 +1,4 @@
-//! A BGP speaker and a hostile peer.
+//! Fuzz tests of the BGP speaker against a hostile peer.
 
 pub(crate) mod choices;
 mod peer;
@@ -17,11 +17,11 @@ use peer::{Line, PEER_AS};
 use rfc7606::Action;
 use update::Case;
 
-/// The MED of routes from before the message that is judged. No route in that has it.
+/// The MED that marks routes announced before the UPDATE under test. No route in that UPDATE has this MED.
 const OLD: Option<u32> = Some(77);
 
-/// The speaker does with an UPDATE what RFC 7606 asks for. The input decides what the message has, and what is wrong with
-/// it.
+/// Checks that the speaker handles an UPDATE as RFC 7606 requires. The fuzzer input selects the message's content and its
+/// defects.
 #[test]
 fn updates() {
     bolero::check!().for_each(|input: &[u8]| {
@@ -44,7 +44,7 @@ fn updates() {
         let paths: Vec<PathReport> = line.paths().collect();
         let known: BTreeMap<Cidr, bool> =
             paths.iter().map(|path| (path.prefix, path.attributes.med != OLD)).collect();
-        assert_eq!(known, expected, "whether routes are known, and new: {case:?}");
+        assert_eq!(known, expected, "wrong set of routes (true marks a new route): {case:?}");
         let refusals: &[u8] = if case.action == Action::Reset { &[3] } else { &[] };
         assert_eq!(line.refusals, refusals, "{case:?}");
         for path in paths.iter().filter(|path| path.attributes.med != OLD) {
@@ -55,7 +55,7 @@ fn updates() {
     });
 }
 
-/// Whatever a peer does, the speaker goes on, and [`Line`] holds. The input is a list of steps.
+/// Checks that the invariants of [`Line`] hold whatever the peer does. The fuzzer input is a list of steps.
 #[test]
 fn sessions() {
     bolero::check!().for_each(|input: &[u8]| {
@@ -84,14 +84,14 @@ fn sessions() {
     });
 }
 
-/// A message of one of five types, or just bytes.
+/// Encodes `body` as one of the five BGP message types. For any other `kind`, returns the raw bytes.
 fn message(kind: u8, body: &[u8]) -> Vec<u8> {
     let types =
         [Message::Open, Message::Update, Message::Notification, Message::Keepalive, Message::RouteRefresh];
     types.get(usize::from(kind)).map_or(body.to_vec(), |message| message.encode(body))
 }
 
-/// What the peer and the speaker agree on.
+/// Chooses the session parameters that the peer and the speaker negotiate.
 fn agreement(choices: &mut Choices<'_>) -> Decoding {
     let bits = choices.below(8);
     Decoding {
@@ -102,7 +102,7 @@ fn agreement(choices: &mut Choices<'_>) -> Decoding {
     }
 }
 
-/// Announces all prefixes that occur.
+/// Returns UPDATE messages that announce all prefixes used in the test.
 fn all_routes(how: &Decoding) -> Vec<u8> {
     let routes = Family::ALL.map(|family| {
         let next_hop = match family {

@@ -1,21 +1,29 @@
-//! Hostile text: whatever is written, it is refused with a place, or taken and means one thing. Hostile BGP peers:
-//! whatever they send, a speaker does what the RFCs ask for. Somebody between two nodes that shake hands: nobody without
-//! the password gets keys. Hostile peers of the sleeve: whatever they send, the kernel only gets packets that make sense.
-//! Hostile members of a mesh: whatever they say, the others go on.
-//! Hostile clients of a proxy: however they write a path, a prefix admits only what is below it.
+//! Fuzz tests of the code that handles untrusted input. They check these properties:
 //!
-//! As plain tests these try the seeds beside them (`__fuzz__`) and random bytes. A fuzzer follows coverage from there:
+//! - Text is either rejected with an error position, or accepted with one unambiguous meaning.
+//!
+//! - The BGP speaker follows the RFCs, whatever a peer sends.
+//!
+//! - An attacker in the middle of a handshake gets no keys without the password.
+//!
+//! - The userspace tunnel (sleeve) passes only valid packets to the kernel, whatever a peer sends.
+//!
+//! - Mesh nodes keep working, whatever a hostile member sends.
+//!
+//! - A proxy's path prefix rule admits only paths below the prefix, however a client encodes the path.
+//!
+//! Run as plain tests, they try the seeds in `__fuzz__` and random bytes. To run coverage-guided fuzzing on a single test, use
 //! `cargo bolero test -p tartan-fuzz selectors --sanitizer NONE -T 10m`.
 //!
-//! They are a package of their own: `cargo bolero` builds every test of a package with instrumentation, and one that is not
-//! a harness fails to link.
+//! They are in a separate package because `cargo bolero` instruments every test in a package, and a test that is not a fuzz
+//! harness fails to link.
 #![cfg(test)]
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that cannot go on stops"
+    reason = "tests fail by panicking"
 )]
 
 mod bgp;
@@ -68,7 +76,7 @@ fn objects() {
     });
 }
 
-/// It is read from a store as it was written into it, and what it means can be told.
+/// Asserts that the object survives a JSON round trip, and that a policy compiles to a consistent result.
 fn holds(object: &Object) {
     let stored = serde_json::to_string(object).unwrap();
     assert_eq!(&serde_json::from_str::<Object>(&stored).unwrap(), object, "{stored}");

@@ -1,4 +1,4 @@
-//! A mesh of two nodes, and a hostile member that keeps, changes and invents messages.
+//! Fuzz tests of a two-node mesh with a hostile member that replays, modifies and forges messages.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -10,16 +10,16 @@ use tartan_model::NodeId;
 use crate::bgp::choices::Choices;
 
 const SECOND: Duration = Duration::from_secs(1);
-/// After so many calls at one time a node does not come to rest.
+/// Number of ticks at the same instant after which a node counts as stuck in a busy loop.
 const RESTLESS: usize = 1000;
-/// How many messages a node sends at most because of one that it hears.
+/// Maximum number of messages that a node may send in response to one message.
 const MOST_ANSWERS: usize = 64;
 
 fn address(node: usize) -> SocketAddr {
     SocketAddr::from(([10, 9, 0, u8::try_from(node + 1).unwrap()], 8474))
 }
 
-/// Whatever a member says, the nodes go on, and do not flood the network.
+/// Checks that the nodes keep running and do not flood the network, whatever a member sends.
 #[test]
 fn messages() {
     bolero::check!().for_each(|input: &[u8]| {
@@ -32,7 +32,7 @@ fn messages() {
     });
 }
 
-/// Nobody opens what was not sealed by the key.
+/// Checks that a message opens only if it was sealed with the key.
 #[test]
 fn sealed() {
     bolero::check!().for_each(|input: &[u8]| {
@@ -46,9 +46,9 @@ fn sealed() {
 struct Wire {
     nodes: [Mesh; 2],
     now: Duration,
-    /// Messages on their way, each with its receiver.
+    /// Messages in flight, each with the index of its receiver.
     waiting: VecDeque<(usize, Vec<u8>)>,
-    /// All messages so far.
+    /// All messages sent so far, which the hostile member can replay.
     seen: Vec<Vec<u8>>,
 }
 
@@ -129,7 +129,7 @@ impl Wire {
         }
     }
 
-    /// Lets time pass. Every node does what is due, and then rests.
+    /// Advances the clock by `time` and runs all timers that become due. Asserts that no node busy-loops.
     fn wait(&mut self, time: Duration) {
         let end = self.now + time;
         loop {
@@ -142,7 +142,7 @@ impl Wire {
                     self.nodes[node].tick(now(self.now));
                     self.collect(node);
                     calls += 1;
-                    assert!(calls < RESTLESS, "node {node} does not come to rest");
+                    assert!(calls < RESTLESS, "node {node} is stuck in a busy loop");
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! Paths of requests that are to pass for others.
+//! Fuzz test for HTTP request paths that try to bypass a path prefix rule.
 
 use tartan_objects::http::{HttpRequest, Pattern, RequestMatch, TextMatch};
 use tartan_policy::form::Action;
@@ -6,7 +6,7 @@ use tartan_policy::request::{NormalizedRequest, ProxyRequest, matches_request};
 
 const PREFIX: &str = "pub";
 
-/// Whether a rule for everything below the prefix lets a request pass.
+/// Returns true if an allow rule for the prefix `/pub` matches a request for `path`.
 fn is_admitted(path: &str) -> bool {
     let prefix = Pattern::Prefix(format!("/{PREFIX}"));
     let paths = TextMatch { any_of: vec![prefix], none_of: Vec::new() };
@@ -15,7 +15,7 @@ fn is_admitted(path: &str) -> bool {
     matches_request(&RequestMatch { paths, ..RequestMatch::default() }, &call, Action::Allow)
 }
 
-/// What a server has between the slashes that decodes the path once and resolves nothing.
+/// Returns the path segments as seen by a server that percent-decodes the path once and does not resolve `..`.
 fn names(path: &str) -> Vec<String> {
     let path = path.split(['?', '#']).next().unwrap();
     let mut parts = path.split('%');
@@ -29,8 +29,8 @@ fn names(path: &str) -> Vec<String> {
     names.filter(|name| !["", "."].contains(name)).map(str::to_owned).collect()
 }
 
-/// What a prefix admits is below it in every server: in one that resolves the path, and in one that goes by how it begins.
-/// Each line is a path.
+/// Checks that an admitted path is below the prefix for both kinds of server: one that resolves `..`, and one that only looks
+/// at the start of the path. Each input line is one path.
 #[test]
 fn prefixes() {
     bolero::check!().for_each(|input: &[u8]| {

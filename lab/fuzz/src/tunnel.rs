@@ -1,4 +1,4 @@
-//! The sleeve's engine between a hostile peer and a device.
+//! Fuzz tests of the userspace tunnel (sleeve) engine, with arbitrary input from a peer and from the device.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,7 +15,8 @@ fn address() -> SocketAddr {
     SocketAddr::from(([192, 0, 2, 2], 8473))
 }
 
-/// An engine with a peer that may send plain frames, has every IP address, and gets all Ethernet frames.
+/// Returns an engine with one peer. The peer may send unencrypted frames, owns all IP addresses, and receives all flooded
+/// Ethernet frames.
 fn engine(node: [u8; 4], peer: [u8; 4]) -> Engine {
     let id = |[first, ..]: [u8; 4]| NodeId::from_bytes([first; 16]);
     let settings =
@@ -32,14 +33,15 @@ fn engine(node: [u8; 4], peer: [u8; 4]) -> Engine {
     engine
 }
 
-/// What the engine hands to the kernel makes sense, so that the kernel does not refuse it (include/linux/virtio_net.h).
+/// Asserts that a packet and its virtio-net header are consistent, so that the kernel would accept them
+/// (include/linux/virtio_net.h).
 fn check(packet: &Packet<'_>) {
     let link = if packet.is_frame() { 14 } else { 0 };
     let whole = packet.slices().collect::<Vec<_>>().concat();
     let (head, whole) = whole.split_at(10);
     let number = |at: usize| usize::from(u16::from_ne_bytes([head[at], head[at + 1]]));
     let [headers, size, start, offset] = [2, 4, 6, 8].map(number);
-    // An Ethernet frame may carry anything, but only IP has an open checksum.
+    // An Ethernet frame may carry any payload, but it must carry IP if it has a partial checksum.
     if link == 0 || head[0] != 0 {
         let packet = &whole[link..];
         let length = usize::from(u16::from_be_bytes(match packet[0] >> 4 {
@@ -49,32 +51,33 @@ fn check(packet: &Packet<'_>) {
         assert_eq!(length + if packet[0] >> 4 == 4 { 0 } else { 40 }, packet.len());
     }
     assert!((link..=65_535 + 40).contains(&whole.len()));
-    assert_eq!(head[0] == 0, start == 0, "an open checksum has a place");
+    assert_eq!(head[0] == 0, start == 0, "csum_start must be set exactly if the checksum is partial");
     assert!(start + offset + 2 <= headers && headers <= whole.len() || head[0] == 0);
-    assert_eq!(head[1] == 0, size == 0, "segments have a size");
+    assert_eq!(head[1] == 0, size == 0, "gso_size must be set exactly if gso_type is set");
     assert!(head[1] == 0 || head[0] == 1 && size < whole.len() - headers);
 }
 
-/// Sends datagrams to an engine, which may hand over what it wants as long as it makes sense.
+/// Passes a datagram to the engine, and checks every packet that the engine outputs.
 fn receive(engine: &mut Engine, datagram: &[u8], ecn: u8) {
     let arrival = Arrival { from: address(), ecn, size: datagram.len() };
     engine.receive(&arrival, &mut datagram.to_vec(), NOW, &mut check);
     engine.flush(NOW, &mut |_| true);
 }
 
-/// Frames of a peer. Each begins with a byte that says what it is, and two with the length of its content.
+/// Fuzzes the frames that a peer sends. In the input, each frame starts with one byte for its type and flags, and two bytes for
+/// its content length.
 #[test]
 fn frames() {
     bolero::check!().for_each(|mut input: &[u8]| {
         let (mut engine, mut counter) = (engine(OWN, PEER), 0_u64);
-        // Those that arrive together are joined.
+        // Also collect the frames to deliver them as one batch, because the engine coalesces frames that arrive together.
         let mut together = Vec::new();
         while let Some(([how, high, low], rest)) = input.split_first_chunk::<3>() {
             let length = usize::from(u16::from_be_bytes([*high, *low])).min(rest.len());
             let (content, rest) = rest.split_at(length);
             input = rest;
             counter += if how & 0x10 == 0 { 1 } else { 100 };
-            // An open checksum and a continuation are flags of the second byte.
+            // The header's second byte holds the flags for a partial checksum and for a continuation.
             let flags = ((how & 0x0c) << 4) | 1;
             let kind = (how & 3) + if how & 0x80 == 0 { 0 } else { 3 };
             let begin = [0x90 | kind, flags, 0, 0, 0, 0];
@@ -90,7 +93,7 @@ fn frames() {
     });
 }
 
-/// A packet of a device, whatever it is. A peer that gets its frames hands over something that makes sense.
+/// Fuzzes the packets read from a device. The peer that receives the resulting frames must output only valid packets.
 #[test]
 fn packets() {
     bolero::check!().for_each(|input: &[u8]| {

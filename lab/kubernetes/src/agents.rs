@@ -1,5 +1,6 @@
-//! Agents as plain programs on an API server: no kubelet, and pods that only Tartan's plugin knows. What an agent makes of the API's
-//! answers is seen sooner than in a whole [`Cluster`](crate::Cluster), and on older versions, too.
+//! Runs agents as plain processes against an API server. There is no kubelet, and pods are created by calling Tartan's CNI
+//! plugin directly. This tests the agent's use of the API faster than a full [`Cluster`](crate::Cluster), and also with older
+//! Kubernetes versions.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -29,43 +30,44 @@ use crate::daemon::{ends_of_logs, wait_until};
 use crate::pki::{self, AUTHORITY, Authority};
 use crate::proxy::Proxy;
 
-/// How long agents may take to find each other.
+/// Maximum time for the agents to start and find each other.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The line about the store in the configuration of agents.
+/// The line in the agent's configuration that selects the Kubernetes store.
 const STORE: &str = "store = \"kubernetes\"\n";
-/// Runs the program `$2` with the folder `$1` at the place of a pod's service account. `/var` is hidden, so that the machine gets no
-/// such place. The program may be below `/var`, so it is first mounted at `$3`, a file in the lab's directory, and runs from there.
+/// Shell script that runs the program `$2` with the directory `$1` at the path of a pod's service account. It mounts a tmpfs
+/// over `/var`, so that the path is not created on the host. Because the program may be under `/var`, it is first bind-mounted
+/// at `$3`, a file in the lab's directory, and runs from there.
 const WITH_ACCOUNT: &str = "mount --bind \"$2\" \"$3\"; mount -t tmpfs tmpfs /var; \
                             mkdir -p /var/run/secrets/kubernetes.io; \
                             ln -s \"$1\" /var/run/secrets/kubernetes.io/serviceaccount; shift 2; exec \"$@\"";
-/// The namespace in which kubelets show that their nodes are alive.
+/// The namespace that holds the kubelets' heartbeat Leases.
 const LEASES: &str = "kube-node-lease";
 
-/// An API server with a proxy before it, and agents that ask the proxy. It is a lab, too: all verbs of `tartan lab` work but those
-/// that make nodes.
+/// An API server behind a fault-injecting proxy, and agents that connect through the proxy. It is also a lab: all `tartan lab`
+/// commands work on it, except those that create nodes.
 #[derive(Debug)]
 pub struct Agents {
     control: Control,
     programs: Programs,
 }
 
-/// What agents are to find.
+/// The cluster configuration that the agents start with.
 #[derive(Debug, Clone, Copy)]
 pub struct Setup<'a> {
-    /// Whose API server it is.
+    /// The Kubernetes release of the API server.
     pub version: Release,
-    /// For each node the ranges that the cluster gives it for its pods; without any, agents claim blocks.
+    /// The pod CIDRs of each node. If a node has none, its agent claims address blocks itself.
     pub ranges: &'a [&'a [&'a str]],
-    /// What differs from the preset `canal`, as `key=value`.
+    /// Network settings that override the preset `canal`, as `key=value`.
     pub settings: &'a [&'a str],
 }
 
 impl Agents {
-    /// Brings up an API server, and agents on nodes `n1`, `n2` and so on. Takes it down again if that fails.
+    /// Starts an API server, and agents on the nodes `n1`, `n2` and so on. Cleans up if that fails.
     ///
     /// # Errors
-    /// [`Usage`] when the cache lacks the version; when an agent is not healthy in time.
+    /// Fails with [`Usage`] if the cache is incomplete, and otherwise if an agent does not become healthy in time.
     pub fn up(lab: &LabName, cache: &Cache, setup: Setup<'_>) -> Result<Agents> {
         require_root()?;
         if let Some(why) = cache.lacks() {
@@ -78,25 +80,25 @@ impl Agents {
         Ok(agents)
     }
 
-    /// The lab's name.
+    /// Returns the lab's name.
     pub fn name(&self) -> &LabName {
         &self.control.lab
     }
 
-    /// The API server and what belongs to it.
+    /// Returns the control plane.
     pub fn control(&self) -> &Control {
         &self.control
     }
 
-    /// The proxy between the agents and the API server.
+    /// Returns the proxy between the agents and the API server.
     pub fn proxy(&self) -> Proxy {
         Proxy::at(&self.control.folder())
     }
 
-    /// Writes objects past the proxy.
+    /// Applies objects directly to the API server, bypassing the proxy.
     ///
     /// # Errors
-    /// What `kubectl` says of one that is refused.
+    /// Fails with `kubectl`'s message if an object is rejected.
     pub fn write(&self, objects: &[Value]) -> Result<()> {
         let list = json!({"apiVersion": "v1", "kind": "List", "items": objects});
         // Some tests write fields that the server does not know.
@@ -104,11 +106,11 @@ impl Agents {
         feed(&mut self.control.kubectl(&words), &list.to_string())
     }
 
-    /// Makes a pod: its object, and then its interface by the plugin. It is in the namespace `default` unless its name begins with
-    /// another one, as in `shop/web`.
+    /// Creates a Pod object, and then the pod's interface through the CNI plugin. The namespace is `default` unless `name`
+    /// includes one, as in `shop/web`.
     ///
     /// # Errors
-    /// When the object or the interface is refused.
+    /// Fails if the object or the interface cannot be created.
     pub fn add_pod(&self, node: &str, name: &str, labels: &[(&str, &str)]) -> Result<PodState> {
         let (namespace, name) = name.split_once('/').unwrap_or(("default", name));
         let pod: PodName = format!("{namespace}/{name}").parse()?;
@@ -129,19 +131,19 @@ impl Agents {
         pod::add(self.name(), &new, &self.programs)
     }
 
-    /// Takes a pod's interface away, as a runtime does when its containers have ended. The object stays.
+    /// Removes a pod's interface, as a runtime does after the containers have exited. The Pod object remains.
     ///
     /// # Errors
-    /// When there is no such pod, or the plugin refuses.
+    /// Fails if the pod does not exist, or if the plugin fails.
     pub fn end_pod(&self, name: &str) -> Result<()> {
         pod::remove(self.name(), &format!("default/{name}").parse()?)
     }
 
-    /// Starts an agent on a node that a test has plugged into the wire, with this number there, and has written a Node of. It is
-    /// not waited for.
+    /// Starts an agent on an additional node, without waiting for it. The test must already have connected the node to the
+    /// lab's network at `index`, and created its Node object.
     ///
     /// # Errors
-    /// When the agent cannot be started.
+    /// Fails if the agent cannot be started.
     pub fn adopt(&self, node: &LabNode, index: u32) -> Result<()> {
         let address = Layout::plain(Family::Ipv4).node_address(index)?.address();
         state::change(self.name(), |state| {
@@ -151,11 +153,11 @@ impl Agents {
         self.start_agent(node)
     }
 
-    /// Starts a node's agent again as a pod has it: without a kubeconfig, with the API server's address in its environment, and
-    /// with the files of a service account. Returns the file with its token.
+    /// Restarts a node's agent as it would run in a pod: without a kubeconfig, with the API server's address in its
+    /// environment, and with service account files. Returns the path of the token file.
     ///
     /// # Errors
-    /// When the agent does not end, or cannot be started.
+    /// Fails if the agent does not stop, or cannot be started.
     pub fn restart_as_in_pod(&self, node: &LabNode) -> Result<PathBuf> {
         let (lab, files) = (self.name(), self.name().files(node));
         agent::end(lab, node, Signal::SIGTERM)?;
@@ -174,7 +176,7 @@ impl Agents {
             self.control.proxy()?,
             self.programs.tartand(),
         );
-        // The lab recognizes an agent by the name of its process, which the script must not have before it.
+        // The lab finds an agent by its process name, so the wrapper script needs a different name.
         let wrapper = programs.join("as-in-pod");
         fs::write(&wrapper, script)?;
         fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755))?;
@@ -186,7 +188,7 @@ impl Agents {
     /// Waits until every agent is healthy and has found all others.
     ///
     /// # Errors
-    /// When one does not in time; with the end of its log.
+    /// Fails with the end of the agent's log if an agent is not healthy in time.
     pub fn wait(&self) -> Result<()> {
         let nodes = state::load(self.name())?.nodes;
         nodes.iter().try_for_each(|node| {
@@ -208,7 +210,7 @@ impl Agents {
             })
         };
         let nodes = (1..).zip(ranges).map(|(index, _)| node(index)).collect::<Result<Vec<_>>>()?;
-        // The control plane has number 0.
+        // The control plane has index 0.
         let next_index = u32::try_from(nodes.len())? + 1;
         state::create(&State {
             name: lab.clone(),
@@ -242,12 +244,12 @@ impl Agents {
         self.wait()
     }
 
-    /// Writes what a cluster has before its agents start.
+    /// Creates the objects that must exist before the agents start: CRDs, namespaces, the network, Nodes and their Leases.
     fn define(&self, network: Value, nodes: &[NodeState], ranges: &[&[&str]]) -> Result<()> {
         let manifest = run(Command::new(self.programs.tartan()).arg("manifest"))?;
         let kinds =
             manifest.split("\n---\n").filter(|object| object.contains("kind: CustomResourceDefinition"));
-        // As the guide says for servers that do not know validation rules.
+        // Skip validation, as the guide advises for API servers that do not support validation rules.
         let words = ["apply", "--validate=false", "--filename=-"];
         feed(&mut self.control.kubectl(&words), &kinds.collect::<Vec<_>>().join("\n---\n"))?;
         let established = ["wait", "--for=condition=Established", "crd", "--all", "--timeout=30s"];
@@ -256,7 +258,7 @@ impl Agents {
             .map(|name| json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}}));
         self.write(&namespaces)?;
         let now = run(Command::new("date").args(["-u", "+%Y-%m-%dT%H:%M:%S.000000Z"]))?;
-        // Pods have one, whether it is used or not.
+        // A Pod needs a service account, even if it does not use it.
         let metadata = json!({"name": "default", "namespace": "default"});
         let account = json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": metadata});
         let mut objects = vec![account, network];
@@ -267,7 +269,7 @@ impl Agents {
             }
             let metadata = json!({"name": node.name, "labels": {"kubernetes.io/hostname": node.name}});
             objects.push(json!({"apiVersion": "v1", "kind": "Node", "metadata": metadata, "spec": spec}));
-            // A kubelet renews it every 10 s. Nobody does here, so it lasts.
+            // A kubelet would renew the Lease every 10 s. There is no kubelet here, so give it a long duration.
             objects.push(json!({
                 "apiVersion": "coordination.k8s.io/v1",
                 "kind": "Lease",
@@ -292,7 +294,7 @@ impl Agents {
     }
 }
 
-/// Everything of it ends with this value.
+/// Stops and removes the whole lab.
 impl Drop for Agents {
     fn drop(&mut self) {
         if std::thread::panicking() {
@@ -304,7 +306,7 @@ impl Drop for Agents {
     }
 }
 
-/// The families of these ranges; IPv4 if there are none.
+/// Returns both address families if any range is IPv6, and otherwise only IPv4.
 fn families(ranges: &[&[&str]]) -> Vec<Family> {
     let has_ipv6 = ranges.iter().flat_map(|ranges| ranges.iter()).any(|range| range.contains(':'));
     if has_ipv6 { Family::ALL.to_vec() } else { vec![Family::Ipv4] }

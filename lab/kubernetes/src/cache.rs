@@ -1,4 +1,4 @@
-//! The programs that clusters are made of, in `~/.cache/tartan-kubernetes`.
+//! The cache of downloaded Kubernetes programs, in `~/.cache/tartan-kubernetes`.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ pub enum Release {
     Current,
     /// The API server of the oldest release that Tartan supports.
     Oldest,
-    /// The first API server with validation rules. Its estimate of their cost refuses some that later ones take.
+    /// The first API server with CRD validation rules. Its cost estimate rejects some rules that later releases accept.
     FirstWithRules,
 }
 

@@ -1,4 +1,4 @@
-//! A whole cluster: brought up without a network, given Tartan as people install it, and taken down without a trace.
+//! A full kubeadm cluster: starts it without a pod network, installs Tartan as users do, and removes it completely.
 
 mod install;
 mod pods;
@@ -32,7 +32,7 @@ const COMPLETE: &str = "complete";
 const WORKER_IMAGES: [&str; 3] = ["plain", "kube-proxy", "coredns"];
 const CONTROL_IMAGES: [&str; 4] = ["etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler"];
 
-/// A cluster that is up.
+/// A running kubeadm cluster.
 #[derive(Debug, Clone)]
 pub struct Cluster {
     lab: LabName,
@@ -41,7 +41,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts a control plane node and two workers, which wait for a network. If that fails, nothing is left.
+    /// Starts a control plane node and two workers, without a pod network. Cleans up if that fails.
     ///
     /// # Errors
     /// Fails with [`Usage`] if the cache is incomplete or the name is taken, and otherwise if a program does not start in time.
@@ -62,16 +62,16 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// The cluster of this name, if it is up.
+    /// Returns the cluster with this name, if it is running.
     pub fn find(lab: &LabName, cache: &Cache) -> Option<Cluster> {
         let options = serde_json::from_slice(&fs::read(lab.directory().join(COMPLETE)).ok()?).ok()?;
         Some(Cluster { lab: lab.clone(), cache: cache.clone(), options })
     }
 
-    /// Takes a cluster down, or what is left of one; false if there was none.
+    /// Stops and removes a cluster, or the remains of one. Returns false if there was nothing to remove.
     ///
     /// # Errors
-    /// What could not be taken away, after all that could has been.
+    /// Fails if something cannot be removed. Everything else is still removed.
     pub fn down(lab: &LabName) -> Result<bool> {
         let nodes = fs::read_dir(lab.directory()).into_iter().flatten().flatten();
         let groups: Vec<_> = nodes.flat_map(|node| groups::of_node(&node.path())).collect();
@@ -86,12 +86,11 @@ impl Cluster {
         self.options
     }
 
-    /// Its name.
     pub fn name(&self) -> &LabName {
         &self.lab
     }
 
-    /// Its control plane.
+    /// Returns the cluster's control plane.
     pub fn control(&self) -> Control {
         let (lab, cache) = (self.lab.clone(), self.cache.clone());
         Control { lab, cache, version: Release::Current, layout: self.options.layout() }
@@ -112,24 +111,24 @@ impl Cluster {
     /// Returns a node's address in each of the cluster's families.
     ///
     /// # Errors
-    /// Fails if the node's index does not fit the wire.
+    /// Fails if the node's index is outside the lab's address range.
     pub fn addresses(&self, node: &Node) -> Result<Vec<IpAddr>> {
         self.options.addresses(node.index())
     }
 
-    /// Cuts a node's power and starts it again.
+    /// Simulates a power loss on a node, and boots the node again.
     ///
     /// # Errors
-    /// Fails if the node does not run, or does not come back.
+    /// Fails if the node is not running, or does not boot.
     pub fn reboot(&self, node: &Node) -> Result<()> {
         node.halt(self.options.layout())?;
         node.boot(self.options.layout())
     }
 
-    /// Runs `kubectl`, and gives what it prints.
+    /// Runs `kubectl`, and returns its stdout.
     ///
     /// # Errors
-    /// What it says when it fails.
+    /// Fails with `kubectl`'s stderr if the command fails.
     pub fn kubectl(&self, arguments: &[&str]) -> Result<String> {
         run(&mut self.control().kubectl(arguments))
     }
@@ -151,7 +150,7 @@ impl Cluster {
             let ranges = self.kubectl(&["get", "nodes", "--output=jsonpath={.items[*].spec.podCIDR}"]);
             ranges.is_ok_and(|ranges| ranges.split_whitespace().count() == self.all_nodes().len())
         })?;
-        // Without it no pod can be created.
+        // No pod can be created until the default service account exists.
         wait_until("the namespace `default` has its service account", CONTROLLERS_TIMEOUT, || {
             self.kubectl(&["get", "serviceaccount", "default"]).is_ok()
         })?;
@@ -164,12 +163,12 @@ impl Cluster {
     }
 }
 
-/// Takes the name: of two that bring up the same cluster at once, one makes the folder.
+/// Reserves the cluster's name by creating its directory. If two processes start the same cluster at once, only one succeeds.
 fn claim(lab: &LabName) -> Result<()> {
     fs::create_dir_all(DIRECTORY).with_context(|| format!("cannot create {DIRECTORY}"))?;
     match fs::create_dir(lab.directory()) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => bail!(Usage(format!(
-            "{lab} is up already, or something of it is left; take it down: cargo xtask kubernetes down --name {lab}"
+            "{lab} is already running or was not fully removed; remove it: cargo xtask kubernetes down --name {lab}"
         ))),
         other => other.with_context(|| format!("cannot create {}", lab.directory().display())),
     }

@@ -1,4 +1,4 @@
-//! Commands that are run to their end.
+//! Helpers that run a command and wait for it to finish.
 
 use std::io::Write;
 use std::path::Path;
@@ -6,10 +6,10 @@ use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context, Result, bail};
 
-/// Runs a command to its end, and gives what it prints.
+/// Runs a command to completion, and returns its stdout.
 ///
 /// # Errors
-/// When it cannot be started or does not end with 0; with what it says.
+/// Fails if the command cannot be started or exits with a nonzero status. The error includes its stderr.
 pub fn run(command: &mut Command) -> Result<String> {
     let output = command.stdin(Stdio::null()).output();
     let output = output.with_context(|| format!("cannot start {}", line_of(command)))?;
@@ -17,15 +17,15 @@ pub fn run(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Runs a command to its end, with this text to read.
+/// Runs a command to completion, with `text` as its stdin.
 ///
 /// # Errors
-/// As [`run`].
+/// Fails in the same cases as [`run`].
 pub fn feed(command: &mut Command, text: &str) -> Result<()> {
     let piped = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     let child = piped.spawn();
     let mut child = child.with_context(|| format!("cannot start {}", line_of(command)))?;
-    // If it does not read all of it, it says why.
+    // Ignore write errors. If the command exits early, its status and stderr give the reason.
     child.stdin.take().context("no pipe")?.write_all(text.as_bytes()).ok();
     check(command, &child.wait_with_output()?)
 }

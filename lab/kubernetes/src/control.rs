@@ -20,24 +20,24 @@ use crate::cache::{Cache, Release};
 use crate::daemon::Daemon;
 use crate::pki::{self, Authority, Subject};
 
-/// The names of the machines with the control plane and with the proxy.
+/// The names of the simulated machines that run the control plane and the proxy.
 pub(crate) const PLACE: &str = "control";
 const PROXY_PLACE: &str = "proxy";
-/// The range of Services. Its first address is the API server's.
+/// The Service CIDR. Its first address belongs to the API server.
 const SERVICES: &str = "10.96.0.0/16";
 const API_SERVICE: &str = "10.96.0.1";
-/// Where etcd listens, in the control plane's network namespace.
+/// The address that etcd listens on, in the control plane's network namespace.
 const ETCD: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 2379);
-/// The port of the API server, and of the proxy before it, which has an address of its own.
+/// The port of the API server. The proxy listens on the same port at its own address.
 pub(crate) const PORT: u16 = 6443;
-/// Its number among the nodes, and that which the proxy's address would belong to.
+/// The node indexes that determine the addresses of the control plane and of the proxy.
 pub(crate) const INDEX: u32 = 0;
 const PROXY_INDEX: u32 = 249;
-/// The tokens of agents that run outside of pods: the one that they begin with, and one to replace it.
+/// Bearer tokens for agents that run outside pods: the initial token, and a replacement for testing renewal.
 pub const TOKENS: [&str; 2] = ["lab-agent", "lab-agent-renewed"];
-/// Written down are the requests of the agents' service account.
+/// The group of the agents' service accounts. The audit log records only this group's requests.
 const ACCOUNTS: &str = "system:serviceaccounts:tartan-system";
-/// How long the API server may take on a busy machine.
+/// Maximum time for etcd or the API server to start on a busy machine.
 const START: Duration = Duration::from_secs(90);
 
 /// The control plane of a cluster.
@@ -49,14 +49,14 @@ pub struct Control {
     pub(crate) layout: Layout,
 }
 
-/// What a control plane is made of.
+/// A program of the control plane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ControlProgram {
-    /// Keeps all objects.
+    /// etcd, which stores all objects.
     Etcd,
-    /// Serves them.
+    /// kube-apiserver, which serves the objects.
     ApiServer,
-    /// What agents in pods believe to be the API server.
+    /// The fault-injecting proxy that agents connect to instead of the API server.
     Proxy,
 }
 
@@ -101,23 +101,24 @@ impl Control {
         Ok(fs::write(self.folder().join("audit.json"), audit.to_string())?)
     }
 
-    /// Its files: certificates, logs, the data of etcd, and `audit.log` with the requests of agents in pods.
+    /// Returns the control plane's directory. It holds certificates, logs, etcd's data, and `audit.log` with the requests of
+    /// agents in pods.
     pub fn folder(&self) -> PathBuf {
         self.lab.directory().join(PLACE)
     }
 
-    /// The API server's address.
+    /// Returns the API server's address.
     ///
     /// # Errors
-    /// Never with the wire that labs have.
+    /// Fails if the address is outside the lab's address range, which cannot happen with the standard layouts.
     pub fn server(&self) -> Result<IpAddr> {
         Ok(self.layout.node_address(INDEX)?.address())
     }
 
-    /// The address of the proxy before it, at which pods find the API.
+    /// Returns the proxy's address, which pods use to reach the API.
     ///
     /// # Errors
-    /// As [`Control::server`].
+    /// Fails in the same cases as [`Control::server`].
     pub fn proxy(&self) -> Result<IpAddr> {
         Ok(self.layout.node_address(PROXY_INDEX)?.address())
     }
@@ -128,26 +129,26 @@ impl Control {
         self.start(ControlProgram::Proxy)
     }
 
-    /// Starts one program. It is not waited for.
+    /// Starts one program, without waiting until it is ready.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// Fails if the program cannot be started.
     pub fn start(&self, program: ControlProgram) -> Result<()> {
         self.daemon(program).start(&mut self.command(program)?).map(drop)
     }
 
-    /// Ends one program; does nothing if it does not run.
+    /// Stops one program with `signal`. Does nothing if the program is not running.
     ///
     /// # Errors
-    /// When it is still there after that.
+    /// Fails if the program does not exit.
     pub fn end(&self, program: ControlProgram, signal: Signal) -> Result<()> {
         self.daemon(program).end(signal)
     }
 
-    /// Starts etcd and the API server, and waits until that answers.
+    /// Starts etcd and the API server, and waits until the API server is ready.
     ///
     /// # Errors
-    /// When one of them does not in time.
+    /// Fails if either is not ready in time.
     pub fn start_api(&self) -> Result<()> {
         self.start(ControlProgram::Etcd)?;
         let netns = wire::open(&self.lab.netns(PLACE))?;
@@ -157,10 +158,10 @@ impl Control {
         self.wait()
     }
 
-    /// Waits until the API server answers.
+    /// Waits until the API server is ready.
     ///
     /// # Errors
-    /// When it does not in time.
+    /// Fails on timeout.
     pub fn wait(&self) -> Result<()> {
         let answers = || {
             let answer = self.kubectl(&["get", "--raw", "/readyz"]).output();
@@ -169,12 +170,12 @@ impl Control {
         self.daemon(ControlProgram::ApiServer).wait("the API server is ready", START, answers)
     }
 
-    /// `kubectl …` as the cluster's administrator, past the proxy.
+    /// Returns a `kubectl` command that runs as the cluster's administrator and bypasses the proxy.
     pub fn kubectl(&self, arguments: &[&str]) -> Command {
         self.script("kubectl", arguments)
     }
 
-    /// Returns `helm …` as the cluster's administrator.
+    /// Returns a `helm` command that runs as the cluster's administrator.
     pub fn helm(&self, arguments: &[&str]) -> Command {
         self.script("helm", arguments)
     }
@@ -218,7 +219,7 @@ impl Control {
 
     fn command(&self, program: ControlProgram) -> Result<Command> {
         let folder = self.folder();
-        let folder = folder.to_str().context("a lab's folder is UTF-8")?;
+        let folder = folder.to_str().context("the lab's directory is not valid UTF-8")?;
         let (path, words) = match program {
             ControlProgram::Etcd => (self.cache.program(Release::Current, "etcd"), etcd(folder)),
             ControlProgram::ApiServer => {
@@ -247,7 +248,7 @@ impl Control {
             "--profiling=false".into(),
             format!("--bind-address={}", self.server()?),
             format!("--secure-port={PORT}"),
-            // The Service `kubernetes` leads to this address.
+            // Make the Service `kubernetes` point to the proxy.
             format!("--advertise-address={}", self.proxy()?),
             format!("--service-cluster-ip-range={SERVICES}"),
             format!("--tls-cert-file={folder}/server.crt"),
@@ -260,7 +261,7 @@ impl Control {
     }
 }
 
-/// A lab is not worth waiting for the disk.
+/// Returns etcd's arguments. fsync is disabled, because a lab needs speed and not durability.
 fn etcd(folder: &str) -> Vec<String> {
     vec![
         format!("--data-dir={folder}/etcd"),

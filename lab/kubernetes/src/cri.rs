@@ -1,4 +1,4 @@
-//! What a kubelet asks of a container runtime about pods, by the Container Runtime Interface
+//! A client for the pod sandbox calls that a kubelet makes to a container runtime, using the Container Runtime Interface
 //! (https://github.com/kubernetes/cri-api, version 1).
 
 mod wire;
@@ -24,9 +24,10 @@ use wire::{
     PortMapping, RunPodSandboxRequest, SandboxId, StatusResponse,
 };
 
-/// How long a call may take unless its caller says so: a kubelet waits as long.
+/// Default timeout of a CRI call. It is the same as the kubelet's.
 const PATIENCE: Duration = Duration::from_secs(240);
-/// Pods have a name server, which need not be there: else the runtime looks for that of the machine.
+/// The DNS server configured for pods, which need not exist. Without one, the runtime would look for the host's DNS
+/// configuration.
 const DNS: &str = "10.96.0.10";
 
 /// A connection to a container runtime.
@@ -36,40 +37,38 @@ pub struct Cri {
     channel: Channel,
 }
 
-/// A pod to be made.
+/// The specification of a pod to create.
 #[derive(Debug, Clone, Default)]
 pub struct NewPod {
-    /// Its namespace.
+    /// The pod's Kubernetes namespace.
     pub namespace: String,
-    /// Its name. Its UID is made of both.
+    /// The pod's name. Its UID is derived from the namespace and the name.
     pub name: String,
-    /// How often it was made before.
+    /// Number of earlier attempts to create this pod.
     pub attempt: u32,
-    /// Its annotations.
     pub annotations: BTreeMap<String, String>,
-    /// Ports of the node that lead to ports of the pod, by TCP.
+    /// TCP port mappings, as (node port, pod port).
     pub ports: Vec<(u16, u16)>,
 }
 
-/// A pod that there is.
+/// An existing pod sandbox, as listed by the runtime.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pod {
-    /// The runtime's id for it, which plugins get as the container's.
+    /// The sandbox ID, which CNI plugins receive as the container ID.
     pub id: String,
-    /// Its namespace.
+    /// The pod's Kubernetes namespace.
     pub namespace: String,
-    /// Its name.
     pub name: String,
-    /// Whether it runs. What was stopped stays until it is removed.
+    /// True if the pod is running. A stopped pod stays listed until it is removed.
     pub is_ready: bool,
 }
 
-/// What a pod that runs has.
+/// The addresses and process of a running pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Details {
-    /// Its addresses, as the plugin gave them.
+    /// The pod's addresses, as returned by the CNI plugin.
     pub addresses: Vec<IpAddr>,
-    /// The process that holds its namespaces, by its number on the node.
+    /// The process that holds the pod's namespaces, as a PID in the node's PID namespace.
     pub pid: u32,
 }
 
@@ -77,7 +76,7 @@ impl Cri {
     /// Connects to the socket of a runtime.
     ///
     /// # Errors
-    /// When nobody listens there.
+    /// Fails if nothing is listening on the socket.
     pub fn connect(socket: &Path) -> Result<Cri> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display()))?;
@@ -86,10 +85,10 @@ impl Cri {
         Ok(Cri { runtime, channel })
     }
 
-    /// Whether the runtime can start containers, and why pods would have no network; None if they would.
+    /// Returns whether the runtime is ready, and the reason why its network is not ready (None if the network is ready).
     ///
     /// # Errors
-    /// When it does not answer.
+    /// Fails if the runtime does not respond.
     pub fn status(&self) -> Result<(bool, Option<String>)> {
         let answer: StatusResponse = self.call("/runtime.v1.RuntimeService/Status", Empty {}, PATIENCE)?;
         let conditions = answer.status.unwrap_or_default().conditions;
@@ -99,46 +98,46 @@ impl Cri {
         Ok((is_ready, network.map(|condition| condition.message.clone())))
     }
 
-    /// Makes a pod without containers, and gives its id.
+    /// Creates a pod sandbox without containers, and returns its ID.
     ///
     /// # Errors
-    /// What the runtime says.
+    /// Fails with the runtime's error message.
     pub fn run(&self, pod: &NewPod) -> Result<String> {
         self.run_within(pod, PATIENCE)
     }
 
-    /// As [`Cri::run`]. When the time is over, the runtime kills the plugin.
+    /// Like [`Cri::run`], but with the timeout `limit`. On timeout, the runtime kills the CNI plugin.
     ///
     /// # Errors
-    /// As [`Cri::run`], and when the time is over.
+    /// Fails with the runtime's error message, or on timeout.
     pub fn run_within(&self, pod: &NewPod, limit: Duration) -> Result<String> {
         let request = RunPodSandboxRequest { config: Some(pod.config()) };
         let answer: SandboxId = self.call("/runtime.v1.RuntimeService/RunPodSandbox", request, limit)?;
         Ok(answer.id)
     }
 
-    /// Stops a pod: the plugin takes its interface away.
+    /// Stops a pod. The runtime calls the CNI plugin to remove the pod's interface.
     ///
     /// # Errors
-    /// What the runtime says.
+    /// Fails with the runtime's error message.
     pub fn stop(&self, id: &str) -> Result<()> {
         let request = SandboxId { id: id.into() };
         self.call::<_, Empty>("/runtime.v1.RuntimeService/StopPodSandbox", request, PATIENCE).map(drop)
     }
 
-    /// Removes a pod, for which the plugin is asked once more.
+    /// Removes a pod. The runtime calls the CNI plugin once more for this.
     ///
     /// # Errors
-    /// What the runtime says.
+    /// Fails with the runtime's error message.
     pub fn remove(&self, id: &str) -> Result<()> {
         let request = SandboxId { id: id.into() };
         self.call::<_, Empty>("/runtime.v1.RuntimeService/RemovePodSandbox", request, PATIENCE).map(drop)
     }
 
-    /// All pods.
+    /// Returns all pods, including stopped ones.
     ///
     /// # Errors
-    /// What the runtime says.
+    /// Fails with the runtime's error message.
     pub fn list(&self) -> Result<Vec<Pod>> {
         let answer: ListPodSandboxResponse =
             self.call("/runtime.v1.RuntimeService/ListPodSandbox", Empty {}, PATIENCE)?;
@@ -149,16 +148,16 @@ impl Cri {
         Ok(answer.items.into_iter().map(pod).collect())
     }
 
-    /// What a pod has.
+    /// Returns the addresses and the process of a pod.
     ///
     /// # Errors
-    /// When there is none of this id, or it has no process.
+    /// Fails if no pod has this ID, or if the pod has no process.
     pub fn details(&self, id: &str) -> Result<Details> {
         let request = PodSandboxStatusRequest { id: id.into(), verbose: true };
         let answer: PodSandboxStatusResponse =
             self.call("/runtime.v1.RuntimeService/PodSandboxStatus", request, PATIENCE)?;
         let info: Value = serde_json::from_str(answer.info.get("info").map_or("", String::as_str))
-            .context("the runtime says nothing of the pod's process")?;
+            .context("the runtime returned no information about the pod's process")?;
         let pid = info.get("pid").and_then(Value::as_u64).and_then(|pid| u32::try_from(pid).ok());
         let network = answer.status.unwrap_or_default().network.unwrap_or_default();
         let others = network.additional_ips.into_iter().map(|other| other.ip);
@@ -186,7 +185,7 @@ impl Cri {
 }
 
 impl NewPod {
-    /// The UID that plugins get.
+    /// Returns the pod UID that CNI plugins receive.
     pub fn uid(&self) -> String {
         format!("{}-{}", self.namespace, self.name)
     }
@@ -209,7 +208,7 @@ impl NewPod {
             annotations: self.annotations.clone(),
             linux: Some(LinuxPodSandboxConfig {
                 security_context: Some(LinuxSandboxSecurityContext {
-                    // Processes of a container see their own only.
+                    // Give each container its own PID namespace.
                     namespace_options: Some(NamespaceOption { network: wire::POD, pid: wire::CONTAINER }),
                 }),
             }),

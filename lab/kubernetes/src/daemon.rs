@@ -1,4 +1,4 @@
-//! Programs that run for long. Any process finds them again, by their name in a network namespace.
+//! Long-running programs. They are identified by process name and network namespace, so that any process can find them later.
 
 use std::fs::{self, OpenOptions};
 use std::os::fd::AsFd;
@@ -15,16 +15,16 @@ use tartan_kernel::netns;
 use tartan_netlab::programs::spawn_in;
 use tartan_netlab::{process, wire};
 
-/// So much of a program's name the kernel keeps (proc_pid_comm(5)).
+/// Number of bytes of a process name that the kernel keeps (proc_pid_comm(5)).
 const NAME_BYTES: usize = 15;
-/// How long one may take to end by itself.
+/// Time that a process gets to exit before it is killed with SIGKILL.
 const STOP: Duration = Duration::from_secs(10);
-/// How much of each log is shown when something does not come up.
+/// Number of lines shown from the end of each log when startup fails.
 const LOG_LINES: usize = 5;
-/// How long is waited before something that costs a process is asked again.
+/// Delay between checks of a condition that is expensive to check, for example because it starts a process.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// A program in a network namespace, whether it runs or not.
+/// A handle to a program in a network namespace. The program need not be running.
 #[derive(Debug, Clone)]
 pub(crate) struct Daemon {
     netns: String,
@@ -33,12 +33,12 @@ pub(crate) struct Daemon {
 }
 
 impl Daemon {
-    /// A program whose log is in this folder.
+    /// Returns a handle to the program `name`, which logs to a file in `folder`.
     pub(crate) fn new(netns: String, folder: &Path, name: &str) -> Daemon {
         Daemon { netns, name: name.into(), log: folder.join(format!("{name}.log")) }
     }
 
-    /// Starts it by this command, which may start the program itself in turn.
+    /// Starts the program with `command`, which may be a wrapper that runs the program.
     pub(crate) fn start(&self, command: &mut Command) -> Result<Child> {
         let log = OpenOptions::new().create(true).append(true).open(&self.log);
         let log = log.with_context(|| format!("cannot open {}", self.log.display()))?;
@@ -47,7 +47,7 @@ impl Daemon {
         spawn_in(wire::open(&self.netns)?.as_fd(), command)
     }
 
-    /// Its processes.
+    /// Returns the PIDs of the program's processes.
     pub(crate) fn processes(&self) -> Result<Vec<Pid>> {
         let name = self.name.get(..NAME_BYTES).unwrap_or(&self.name);
         let is_it = |pid: &Pid| {
@@ -57,28 +57,28 @@ impl Daemon {
         Ok(netns::processes_in(&[netns]).into_iter().filter(is_it).collect())
     }
 
-    /// Ends it, and waits until nothing of it is left.
+    /// Stops all of the program's processes with `signal`, and waits until they have exited.
     pub(crate) fn end(&self, signal: Signal) -> Result<()> {
         let netns = netns::id(wire::open(&self.netns)?.as_fd())?;
         for pid in self.processes()? {
             if !process::end(pid, netns, signal, STOP) {
-                bail!("{} (process {pid}) does not end, not even by SIGKILL", self.name);
+                bail!("{} (process {pid}) did not exit, even after SIGKILL", self.name);
             }
         }
         Ok(())
     }
 
-    /// Waits until it does what it is there for.
+    /// Waits until `holds` returns true. On timeout, the error names the program's log file.
     pub(crate) fn wait(&self, what: &str, patience: Duration, holds: impl FnMut() -> bool) -> Result<()> {
         wait_until(what, patience, holds)
             .with_context(|| format!("{}: look at {}", self.name, self.log.display()))
     }
 }
 
-/// Waits until something holds that is costly to ask for.
+/// Waits until `holds` returns true. Pauses between checks, because they are expensive.
 ///
 /// # Errors
-/// When it does not in time.
+/// Fails on timeout, with `what` as the description of the condition.
 pub(crate) fn wait_until(what: &str, patience: Duration, mut holds: impl FnMut() -> bool) -> Result<()> {
     let holds_at_last = process::wait_until(patience, || {
         let holds = holds();
@@ -87,15 +87,15 @@ pub(crate) fn wait_until(what: &str, patience: Duration, mut holds: impl FnMut()
         }
         holds
     });
-    if holds_at_last { Ok(()) } else { bail!("not within {} s: {what}", patience.as_secs()) }
+    if holds_at_last { Ok(()) } else { bail!("timed out after {} s waiting until {what}", patience.as_secs()) }
 }
 
-/// The last lines of every log below a folder.
+/// Returns the last lines of every log file in the subdirectories of the lab's directory.
 pub(crate) fn ends_of_logs(lab: &Path) -> String {
     let places = fs::read_dir(lab).into_iter().flatten().flatten();
     let files = places.flat_map(|place| fs::read_dir(place.path()).into_iter().flatten().flatten());
     let paths = files.map(|file| file.path());
-    let mut text = String::from("the ends of its logs:");
+    let mut text = String::from("last lines of the logs:");
     for path in paths.filter(|path| path.extension().is_some_and(|kind| kind == "log")) {
         let log = fs::read(&path).unwrap_or_default();
         let log = String::from_utf8_lossy(&log);

@@ -12,11 +12,12 @@ use crate::cache::{Cache, Release};
 use crate::command::run;
 use crate::image::{Image, PLAIN, REGISTRY};
 
-/// The only CoreDNS that conda-forge has.
+/// The only CoreDNS version that conda-forge has.
 pub(crate) const COREDNS: &str = "1.8.4";
-/// The etcd of Debian 13. The API server streams lists only with 3.5.13 or later.
+/// The etcd version in Debian 13. The API server streams lists only with 3.5.13 or later.
 pub(crate) const ETCD: &str = "3.5.16";
-/// The first process of a container ignores SIGTERM unless it has a handler (pid_namespaces(7)).
+/// Shell script that sleeps until SIGTERM. It needs the trap, because a container's first process ignores SIGTERM unless it has
+/// a handler (pid_namespaces(7)).
 const WAIT: &str = "trap 'exit 0' TERM; while :; do sleep 3600 & wait $!; done";
 
 /// Downloads the releases that the cache lacks.
@@ -107,7 +108,8 @@ fn add_firewall_tools(image: &Image) -> Result<()> {
     Ok(())
 }
 
-/// Installs packages below `work`, with a package cache that is removed with it. Returns their prefix.
+/// Installs conda packages under `work`, and returns the installation prefix. The package cache is also under `work`, so it is
+/// removed with that directory.
 fn conda(work: &Path, packages: &[&str]) -> Result<PathBuf> {
     let prefix = work.join("conda");
     let mut command = Command::new("micromamba");

@@ -1,4 +1,4 @@
-//! Control groups of nodes. Each node has its own, so that kubelets do not share the group `/kubepods`.
+//! Control groups (cgroups) for nodes. Each node has its own, so that the kubelets do not share the group `/kubepods`.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -12,10 +12,10 @@ use tartan_netlab::process::wait_until;
 const HIERARCHIES: &str = "/sys/fs/cgroup";
 /// The file in a node's directory that lists its groups.
 const LIST: &str = "groups";
-/// Maximum time until the killed processes of a group are gone.
+/// Maximum time to wait for the killed processes of a cgroup to exit.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Creates the groups of the node with this directory, and returns their paths.
+/// Creates the cgroups for the node whose directory is `node`, and returns their paths.
 pub(crate) fn create(node: &Path, name: &str) -> Result<Vec<PathBuf>> {
     let own = fs::read_to_string("/proc/self/cgroup").context("cannot read /proc/self/cgroup")?;
     let groups: Vec<PathBuf> = parents(&own).iter().map(|parent| parent.join(name)).collect();
@@ -25,7 +25,7 @@ pub(crate) fn create(node: &Path, name: &str) -> Result<Vec<PathBuf>> {
     )?;
     for group in &groups {
         fs::create_dir_all(group).with_context(|| format!("cannot create {}", group.display()))?;
-        // A cpuset without processors and memory takes no process (cpuset(7)).
+        // A process cannot join a cpuset that has no CPUs or memory nodes, so copy them from the parent (cpuset(7)).
         for file in ["cpuset.cpus", "cpuset.mems"] {
             if let Ok(all) = fs::read(group.with_file_name(file)) {
                 fs::write(group.join(file), all)?;
@@ -35,8 +35,8 @@ pub(crate) fn create(node: &Path, name: &str) -> Result<Vec<PathBuf>> {
     Ok(groups)
 }
 
-/// Returns the groups below which nodes get theirs. In version 1 they are the caller's own, whose limits then apply. In
-/// version 2 a group with processes cannot pass controllers on, so it is the root.
+/// Returns the parent cgroups for nodes. With cgroup v1 these are the caller's own cgroups, so that their limits apply. With
+/// cgroup v2 the parent is the root, because a cgroup with processes cannot delegate controllers.
 fn parents(own: &str) -> Vec<PathBuf> {
     let parent = |line: &str| {
         let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
@@ -47,12 +47,12 @@ fn parents(own: &str) -> Vec<PathBuf> {
     if parents.is_empty() { vec![HIERARCHIES.into()] } else { parents }
 }
 
-/// Returns the groups of the node with this directory.
+/// Returns the cgroups of the node whose directory is `node`.
 pub(crate) fn of_node(node: &Path) -> Vec<PathBuf> {
     fs::read_to_string(node.join(LIST)).unwrap_or_default().lines().map(PathBuf::from).collect()
 }
 
-/// Removes groups whose processes were killed.
+/// Removes cgroups, retrying until their killed processes have exited.
 pub(crate) fn remove(groups: &[PathBuf]) -> Result<()> {
     let mut result = Ok(());
     wait_until(REMOVE_TIMEOUT, || {
@@ -65,7 +65,7 @@ pub(crate) fn remove(groups: &[PathBuf]) -> Result<()> {
     result
 }
 
-/// The files of a group disappear with its directory, and cannot be removed on their own.
+/// Removes a cgroup and its descendants. Only directories are removed, because a cgroup's files cannot be deleted individually.
 fn remove_tree(group: &Path) -> io::Result<()> {
     for entry in fs::read_dir(group)? {
         let entry = entry?;

@@ -13,9 +13,9 @@ use crate::command::run;
 
 /// The registry in the names of all these images.
 pub(crate) const REGISTRY: &str = "tartan.test";
-/// An image with busybox that waits until it is stopped. It is the sandbox image, too.
+/// A busybox image that sleeps until it is stopped. It also serves as the sandbox (pause) image.
 pub const PLAIN: &str = "tartan.test/plain:1";
-/// kubeadm expects kube-proxy here.
+/// The directory for programs in an image. kubeadm expects kube-proxy here.
 const PROGRAMS: &str = "usr/local/bin";
 
 /// An image with one layer that is being assembled.
@@ -25,7 +25,8 @@ pub(crate) struct Image {
 }
 
 impl Image {
-    /// Starts an image that has only the C library and its loader. `ldd` overlooks that some Go programs need them.
+    /// Creates an image that contains only the C library and its loader. They are always included, because `ldd` misses that
+    /// some Go programs need them.
     pub(crate) fn new(parent: &Path, name: &str) -> Result<Image> {
         let image = Image { name: name.into(), work: tempfile::tempdir_in(parent)? };
         for directory in [PROGRAMS, "tmp", "etc"] {
@@ -42,7 +43,7 @@ impl Image {
         self.add_libraries(program)
     }
 
-    /// Adds a library that a program loads while it runs, with the libraries that it needs.
+    /// Adds a library that a program loads at run time, together with its own dependencies.
     pub(crate) fn add_module(&self, module: &Path) -> Result<()> {
         self.add_file(module)?;
         self.add_libraries(module)
@@ -53,7 +54,7 @@ impl Image {
         self.copy(file, file.strip_prefix("/")?)
     }
 
-    /// Adds another name for a program.
+    /// Adds the symbolic link `name` to a program in the image.
     pub(crate) fn link(&self, name: &str, program: &str) -> Result<()> {
         Ok(symlink(program, self.root().join(PROGRAMS).join(name))?)
     }

@@ -18,7 +18,7 @@ use crate::image::REGISTRY;
 use crate::node::Node;
 
 const API_VERSION: &str = "kubeadm.k8s.io/v1beta4";
-/// The ranges of all pods, in IPv4 and IPv6.
+/// The cluster's IPv4 and IPv6 pod CIDRs.
 pub const PODS: [&str; 2] = ["10.244.0.0/16", "fd00:10:244::/56"];
 const SERVICES: [&str; 2] = ["10.96.0.0/16", "fd00:10:96::/112"];
 
@@ -73,7 +73,7 @@ impl Options {
         Layout { is_dual: self.family == Families::Dual, ..Layout::plain(primary) }
     }
 
-    /// Returns the addresses of the node with this index on the wire.
+    /// Returns the addresses of the node with this index on the lab's network.
     pub(crate) fn addresses(self, index: u32) -> Result<Vec<IpAddr>> {
         let address = |family: &Family| Ok(Layout::plain(*family).node_address(index)?.address());
         self.families().iter().map(address).collect()
@@ -95,7 +95,8 @@ pub(crate) fn init(node: &Node, control: &Control, options: Options) -> Result<(
         "localAPIEndpoint": {"advertiseAddress": server},
         "nodeRegistration": registration(&options.addresses(node.index())?),
     });
-    // The host is not the node's: its swap, its disk and the size of its conntrack table stay as they are.
+    // The nodes share the host, so they must not depend on or change its swap, its disk usage or the size of its conntrack
+    // table.
     let kubelet = json!({
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
         "kind": "KubeletConfiguration",
@@ -123,7 +124,7 @@ pub(crate) fn init(node: &Node, control: &Control, options: Options) -> Result<(
         fs::copy(node.file(&format!("/etc/kubernetes/{from}"))?, control.folder().join(to))
             .with_context(|| format!("kubeadm has not written {from}"))?;
     }
-    // This CoreDNS does not know the option `disable` of its cache.
+    // This CoreDNS version does not support the `disable` option of the cache plugin, so remove it from the Corefile.
     let config = ["--namespace=kube-system", "configmap", "coredns"];
     let corefile = run(control.kubectl(&["get", "--output=jsonpath={.data.Corefile}"]).args(config))?;
     let known: Vec<&str> = corefile.lines().filter(|line| !line.trim().starts_with("disable ")).collect();
@@ -145,7 +146,7 @@ pub(crate) fn join(node: &Node, control: &Control, options: Options) -> Result<(
 
 fn cluster_configuration(control: &Control, options: Options) -> Result<Value> {
     let proxy = control.proxy()?.to_string();
-    // On a busy machine a component would lose its lease and exit.
+    // Disable leader election, because on a busy machine a component would lose its lease and exit.
     let no_election = json!({"extraArgs": arguments(&[("leader-elect", "false")])});
     Ok(json!({
         "apiVersion": API_VERSION,
@@ -160,7 +161,7 @@ fn cluster_configuration(control: &Control, options: Options) -> Result<Value> {
         "apiServer": {
             "certSANs": [proxy],
             "extraArgs": arguments(&[
-                // The Service `kubernetes` then leads to the proxy that injects faults.
+                // Make the Service `kubernetes` point to the proxy that injects faults.
                 ("advertise-address", &proxy),
                 ("audit-policy-file", "/run/node/audit.json"),
                 ("audit-log-path", "/run/node/audit.log"),
@@ -184,7 +185,8 @@ fn arguments(pairs: &[(&str, &str)]) -> Value {
     pairs.iter().map(|(name, value)| json!({"name": name, "value": value})).collect()
 }
 
-/// The preflight checks would pull images, and insist on settings of the host.
+/// Runs `kubeadm VERB` on a node with this configuration. Skips the preflight checks, which would pull images and require
+/// particular host settings.
 fn kubeadm(node: &Node, verb: &str, documents: &[Value]) -> Result<()> {
     let documents: Vec<String> = documents.iter().map(|document| format!("---\n{document:#}\n")).collect();
     fs::write(node.folder().join("kubeadm.yaml"), documents.concat())?;

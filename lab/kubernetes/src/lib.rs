@@ -1,8 +1,9 @@
 //! Kubernetes on one machine: a control plane and nodes in namespaces, real kubelets and container runtimes.
 //!
-//! [`Cluster`] is a kubeadm cluster, which `cargo xtask kubernetes up` starts and tests share. [`Agents`] run without kubelets, on the
-//! current or the oldest API server. Both reach the API through a [`proxy`] that can make it slow, wrong or silent. A [`Node`] with a
-//! container runtime ([`Cri`]) can also run on its own. [`Cache`] has the programs.
+//! [`Cluster`] is a kubeadm cluster, which `cargo xtask kubernetes up` starts and tests share. [`Agents`] runs agents without
+//! kubelets, against the current or an older API server. Both reach the API through a [`proxy`] that can inject delays, wrong
+//! responses and outages. A [`Node`] with a container runtime ([`Cri`]) can also run on its own. [`Cache`] holds the downloaded
+//! programs.
 
 mod agents;
 mod cache;
@@ -36,13 +37,13 @@ pub use node::{Node, WORKSPACE};
 /// Returns the directory of the programs under test: `$TARTAN_PROGRAMS`, or the output directory of this build.
 ///
 /// # Errors
-/// When this program has no path.
+/// Fails if the path of the current executable cannot be determined.
 pub fn programs() -> Result<PathBuf> {
     if let Some(programs) = std::env::var_os("TARTAN_PROGRAMS") {
         return Ok(programs.into());
     }
-    let program = std::env::current_exe().context("cannot tell where this program is")?;
-    let folder = program.parent().context("this program is in no folder")?;
+    let program = std::env::current_exe().context("cannot determine the path of this program")?;
+    let folder = program.parent().context("the path of this program has no parent directory")?;
     let is_of_tests = folder.file_name().is_some_and(|name| name == "deps");
     Ok(if is_of_tests { folder.parent().unwrap_or(folder) } else { folder }.to_owned())
 }

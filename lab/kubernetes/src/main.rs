@@ -1,4 +1,5 @@
-//! `tartan-kubernetes`: a cluster of Kubernetes on this machine. `cargo xtask kubernetes` builds what it needs and runs it.
+//! `tartan-kubernetes` runs a Kubernetes cluster on this machine. `cargo xtask kubernetes` builds the required programs and
+//! runs it.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -16,7 +17,7 @@ const EXAMPLES: &str = "\
 Examples:
   tartan-kubernetes up --family dual --proxy nftables --preset calico
   tartan-kubernetes fault --refuse 500
-  tartan-kubernetes fault                   all is well again
+  tartan-kubernetes fault                   clear all faults
   tartan-kubernetes down";
 
 /// Run Kubernetes in namespaces of this machine: a kubeadm cluster with a control plane node and two workers
@@ -32,12 +33,12 @@ enum Verb {
     /// Download the programs that the cache lacks; exit code 2 if micromamba is missing
     #[command(alias = "build")]
     Fetch,
-    /// Bring up a cluster with Tartan on it
+    /// Start a cluster and install Tartan on it
     Up {
         /// The cluster's name
         #[arg(long, default_value = "kubernetes")]
         name: LabName,
-        /// Leave its nodes without a network
+        /// Do not install Tartan; the nodes have no pod network
         #[arg(long)]
         bare: bool,
         #[command(flatten)]
@@ -46,13 +47,13 @@ enum Verb {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "FLAG")]
         manifest: Vec<String>,
     },
-    /// Take a cluster down, or what is left of one
+    /// Stop and remove a cluster, or the remains of one
     Down {
         /// The cluster's name
         #[arg(long, default_value = "kubernetes")]
         name: LabName,
     },
-    /// Have agents find the API server away, slow or wrong; without a flag it is well again
+    /// Make the API server unreachable, slow or faulty for agents; without flags, clear all faults
     Fault {
         /// The cluster's name
         #[arg(long, default_value = "kubernetes")]
@@ -60,34 +61,34 @@ enum Verb {
         #[command(flatten)]
         flags: FaultFlags,
     },
-    /// Stand before an API server, and change its answers as tests want it
+    /// Run the fault-injecting proxy in front of an API server
     #[command(hide = true)]
     Proxy {
-        /// Where clients come
+        /// The address to listen on
         #[arg(long)]
         listen: SocketAddr,
-        /// The server behind
+        /// The address of the API server
         #[arg(long)]
         server: SocketAddr,
-        /// The folder with the certificates of both
+        /// The directory with the server and CA certificates
         #[arg(long)]
         folder: PathBuf,
     },
 }
 
-/// What is wrong with the API server.
+/// The faults to inject between the agents and the API server.
 #[derive(Args)]
 struct FaultFlags {
-    /// Close every connection at once
+    /// Close every connection immediately
     #[arg(long)]
     away: bool,
-    /// Answer so many seconds late
+    /// Delay every request by this many seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 0)]
     delay: u64,
-    /// Answer with this error, such as 429 or 500
+    /// Respond with this HTTP error status, such as 429 or 500
     #[arg(long, value_name = "STATUS", value_parser = value_parser!(u16).range(400..600))]
     refuse: Option<u16>,
-    /// Answer lists as they were at this resource version
+    /// Return stale lists, as they were at this resource version
     #[arg(long, value_name = "VERSION")]
     lists_of: Option<String>,
 }
@@ -145,7 +146,7 @@ fn up(name: &LabName, bare: bool, options: Options, flags: &[String]) -> Result<
         step("installing Tartan");
         let installed = cluster.install(&flags.iter().map(String::as_str).collect::<Vec<_>>());
         installed.with_context(|| {
-            format!("the cluster stays up to be looked at; then: cargo xtask kubernetes down --name {name}")
+            format!("the cluster is left running for inspection; remove it with: cargo xtask kubernetes down --name {name}")
         })?;
         step("up");
     }

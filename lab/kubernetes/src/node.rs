@@ -1,6 +1,6 @@
-//! A node: a machine made of namespaces, with containerd, and with a kubelet once it belongs to a cluster.
+//! A simulated node, built from Linux namespaces. It runs containerd, and also a kubelet once it has joined a cluster.
 //!
-//! It has its own processes, mounts, control groups and network. Its disk is in memory, and survives a reboot.
+//! A node has its own processes, mounts, cgroups and network. Its disk is a tmpfs that survives a reboot of the node.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -31,12 +31,12 @@ const START: &str = include_str!("../node/start.sh");
 /// Moves the shell into the control groups in `$0`, and then runs its arguments.
 const IN_GROUPS: &str = r#"for group in $0; do echo 0 >"$group/cgroup.procs"; done; exec "$@""#;
 const PATH: &str = "/run/cache/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// Where a node has the programs of this workspace.
+/// The directory in which a node sees the programs built from this workspace.
 pub const WORKSPACE: &str = "/run/workspace";
-/// How long a runtime may take to answer.
+/// Maximum time to wait for containerd to respond after it starts.
 const ANSWER: Duration = Duration::from_secs(30);
 
-/// A node, whether it runs or not.
+/// A handle to a node. The node need not be running.
 #[derive(Debug, Clone)]
 pub struct Node {
     lab: LabName,
@@ -46,7 +46,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Returns the node with this name, and this index on the lab's wire.
+    /// Returns a handle to the node with this name and this index on the lab's network.
     pub fn new(lab: &LabName, cache: &Cache, name: &str, index: u32) -> Node {
         Node { lab: lab.clone(), cache: cache.clone(), name: name.into(), index }
     }
@@ -55,30 +55,29 @@ impl Node {
         self.index
     }
 
-    /// Its name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Its network namespace, as a file.
+    /// Returns the path of the node's network namespace.
     pub fn netns(&self) -> PathBuf {
         Path::new(netns::DIRECTORY).join(self.lab.netns(&self.name))
     }
 
-    /// The folder that it shares with the machine of the lab: there it is `/run/node`.
+    /// Returns the host directory that the node shares. The node sees it as `/run/node`.
     pub fn folder(&self) -> PathBuf {
         self.lab.directory().join(&self.name)
     }
 
-    /// One of its files, as the machine of the lab sees it.
+    /// Returns the path through which the host can access the file `path` on the node.
     ///
     /// # Errors
-    /// When the node does not run.
+    /// Fails if the node is not running.
     pub fn file(&self, path: &str) -> Result<PathBuf> {
         Ok(PathBuf::from(format!("/proc/{}/root{path}", self.first_process()?)))
     }
 
-    /// Connects the node to the wire, starts it, and waits until containerd answers.
+    /// Connects the node to the lab's network, starts it, and waits until containerd responds.
     ///
     /// # Errors
     /// Fails without root, or if containerd does not start.
@@ -124,10 +123,10 @@ impl Node {
         self.wait_for_runtime()
     }
 
-    /// Cuts the node's power: its processes and its network are gone, and its disk stays.
+    /// Simulates a power loss: kills the node's processes and removes its network, but keeps its disk.
     ///
     /// # Errors
-    /// Fails if the node does not run.
+    /// Fails if the node is not running.
     pub fn halt(&self, layout: Layout) -> Result<()> {
         kill(self.first_process()?, Signal::SIGKILL)?;
         groups::remove(&groups::of_node(&self.folder()))?;
@@ -135,7 +134,8 @@ impl Node {
         Ok(netns::remove(&self.lab.netns(&self.name)).map(drop)?)
     }
 
-    /// Sets the directories in which containerd looks for CNI plugins and their configuration, from its next start on.
+    /// Sets the directories in which containerd looks for CNI plugins and their configuration. Takes effect when containerd
+    /// next starts.
     ///
     /// # Errors
     /// Fails if the file cannot be written.
@@ -157,10 +157,11 @@ conf_dir = "{config}"
         Ok(fs::write(self.folder().join("containerd.toml"), text)?)
     }
 
-    /// Kills `containerd` or `kubelet`, which the node then starts again, and waits until containerd answers. Containers keep running.
+    /// Kills `containerd` or `kubelet`, which the node then restarts, and waits until containerd responds. Containers keep
+    /// running.
     ///
     /// # Errors
-    /// Fails if the program does not end, or containerd does not come back.
+    /// Fails if the program does not exit, or if containerd does not restart.
     pub fn restart(&self, program: &str) -> Result<()> {
         self.daemon(program).end(Signal::SIGKILL)?;
         self.wait_for_runtime()
@@ -179,10 +180,11 @@ conf_dir = "{config}"
         run(&mut self.command(&["sh", "-ec", script])?)
     }
 
-    /// Starts another program that runs for long, by its path on the node. Its log is in the node's folder.
+    /// Starts a long-running program on the node. `words` holds its path on the node and its arguments. Its log is in the
+    /// node's directory.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// Fails if the program cannot be started.
     pub fn spawn(&self, words: &[&str]) -> Result<()> {
         let program = words.first().and_then(|program| program.rsplit('/').next()).unwrap_or_default();
         self.daemon(program).start(&mut self.command(words)?).map(drop)
@@ -191,10 +193,10 @@ conf_dir = "{config}"
     /// Sends a signal to all processes of a program.
     ///
     /// # Errors
-    /// When the node has no network namespace.
+    /// Fails if the node has no network namespace.
     pub fn signal(&self, program: &str, signal: Signal) -> Result<()> {
         for pid in self.daemon(program).processes()? {
-            // It may have ended since it was looked for.
+            // The process may have exited in the meantime.
             kill(pid, signal).ok();
         }
         Ok(())
@@ -208,18 +210,18 @@ conf_dir = "{config}"
         self.daemon(program).processes()
     }
 
-    /// Its container runtime.
+    /// Connects to the node's container runtime.
     ///
     /// # Errors
-    /// When it cannot be reached.
+    /// Fails if the runtime is unreachable.
     pub fn cri(&self) -> Result<Cri> {
         Cri::connect(&self.file("/run/containerd/containerd.sock")?)
     }
 
-    /// Gives the runtime the images of an archive.
+    /// Imports the images of an archive into the node's container runtime.
     ///
     /// # Errors
-    /// When the archive cannot be read.
+    /// Fails if the archive cannot be read or imported.
     pub fn import(&self, archive: &Path) -> Result<()> {
         let file = File::open(archive).with_context(|| format!("cannot open {}", archive.display()))?;
         let mut import = self.ctr(&["images", "import", "--local", "-"])?;
@@ -231,27 +233,27 @@ conf_dir = "{config}"
         Ok(())
     }
 
-    /// The names of its images.
+    /// Returns the names of the images on the node.
     ///
     /// # Errors
-    /// When the runtime does not answer.
+    /// Fails if the runtime does not respond.
     pub fn images(&self) -> Result<BTreeSet<String>> {
         let names = run(&mut self.ctr(&["images", "list", "--quiet"])?)?;
         Ok(names.lines().filter(|name| !name.starts_with("sha256:")).map(str::to_owned).collect())
     }
 
-    /// Gives an image another name.
+    /// Tags an image with an additional name.
     ///
     /// # Errors
-    /// When there is no such image.
+    /// Fails if the image does not exist.
     pub fn tag(&self, image: &str, name: &str) -> Result<()> {
         run(&mut self.ctr(&["images", "tag", "--force", image, name])?).map(drop)
     }
 
-    /// A command that runs on the node, in its first folder.
+    /// Returns a command that runs on the node, with `/` as its working directory.
     ///
     /// # Errors
-    /// When the node does not run.
+    /// Fails if the node is not running.
     pub fn command(&self, words: &[&str]) -> Result<Command> {
         let mut command = Command::new("nsenter");
         command.args(["--target", &self.first_process()?.to_string(), "--mount", "--uts", "--net", "--pid"]);
@@ -260,10 +262,10 @@ conf_dir = "{config}"
         Ok(command)
     }
 
-    /// The network namespace of a process by the number that it has on the node, which is how the runtime knows it.
+    /// Returns the path of a process's network namespace. `pid` is in the node's PID namespace, as the runtime reports it.
     ///
     /// # Errors
-    /// When the node does not run.
+    /// Fails if the node is not running.
     pub fn netns_of(&self, pid: u32) -> Result<PathBuf> {
         self.file(&format!("/proc/{pid}/ns/net"))
     }

@@ -1,4 +1,4 @@
-//! Who is who in a cluster: an authority, what it has issued, and the files by which clients find the API server.
+//! A cluster's certificate authority, the certificates that it issues, and kubeconfig files for clients.
 
 use std::fs;
 use std::path::Path;
@@ -7,19 +7,19 @@ use anyhow::{Context, Result};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, IsCa, KeyPair};
 use serde_json::{Value, json};
 
-/// The authority's certificate, which stands beside every other.
+/// The file name of the CA certificate, which is stored next to the certificates that the CA issued.
 pub(crate) const AUTHORITY: &str = "ca.crt";
 
 /// Issues the certificates of a cluster.
 pub(crate) struct Authority(CertifiedIssuer<'static, KeyPair>);
 
-/// A user as the API server knows it, by the subject of its certificate
+/// The subject of a certificate, from which the API server takes the user and group
 /// (https://kubernetes.io/docs/reference/access-authn-authz/authentication/#x509-client-certificates).
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Subject<'a> {
     pub(crate) user: &'a str,
     pub(crate) group: Option<&'a str>,
-    /// Names and addresses that it serves at.
+    /// The subject alternative names of a server certificate: DNS names and IP addresses.
     pub(crate) serves_at: &'a [String],
 }
 
@@ -31,12 +31,12 @@ impl Authority {
         Ok(Authority(CertifiedIssuer::self_signed(params, KeyPair::generate()?)?))
     }
 
-    /// Writes the authority's certificate into a folder.
+    /// Writes the CA certificate into `folder`.
     pub(crate) fn introduce(&self, folder: &Path) -> Result<()> {
         write(&folder.join(AUTHORITY), &self.0.pem())
     }
 
-    /// Writes `FILE.crt` and `FILE.key`.
+    /// Issues a certificate for `subject`, and writes `FILE.crt` and `FILE.key`.
     pub(crate) fn issue(&self, folder: &Path, file: &str, subject: Subject<'_>) -> Result<()> {
         let key = KeyPair::generate()?;
         let mut params = CertificateParams::new(subject.serves_at)?;
@@ -46,7 +46,7 @@ impl Authority {
         write(&folder.join(format!("{file}.key")), &key.serialize_pem())
     }
 
-    /// Writes a certificate, and `FILE.conf` for clients that show it to a server at this URL.
+    /// Issues a client certificate, and writes a kubeconfig `FILE.conf` that uses it for the server at the URL `server`.
     pub(crate) fn admit(&self, folder: &Path, file: &str, subject: Subject<'_>, server: &str) -> Result<()> {
         self.introduce(folder)?;
         self.issue(folder, file, subject)?;
@@ -55,14 +55,14 @@ impl Authority {
     }
 }
 
-/// Writes the key that signs the tokens of service accounts, and the one that checks them.
+/// Writes the key pair that signs and verifies service account tokens.
 pub(crate) fn write_token_keys(folder: &Path) -> Result<()> {
     let key = KeyPair::generate()?;
     write(&folder.join("accounts.key"), &key.serialize_pem())?;
     write(&folder.join("accounts.pub"), &key.public_key_pem())
 }
 
-/// Writes a kubeconfig. Files that it names are looked for beside it.
+/// Writes a kubeconfig. The file paths in it are relative to the kubeconfig's directory.
 pub(crate) fn write_client_config(path: &Path, server: &str, user: Value) -> Result<()> {
     let config = json!({
         "apiVersion": "v1",

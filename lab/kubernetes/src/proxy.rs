@@ -1,6 +1,8 @@
-//! A proxy before an API server, which clients take for the server. It delays, refuses, forgets and hangs up when a test says so.
+//! A fault-injecting proxy that clients use in place of the API server. Tests can make it delay or reject requests, return
+//! wrong lists, and close connections.
 //!
-//! It is a program of its own (`tartan-kubernetes proxy`), and takes orders at a Unix socket: a line of JSON, answered by one.
+//! The proxy runs as a separate process (`tartan-kubernetes proxy`). It is controlled through a Unix socket, where each command
+//! and each response is one line of JSON.
 
 mod orders;
 pub mod serve;
@@ -13,100 +15,101 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-/// The proxy's socket for orders, beside its certificates.
+/// The file name of the proxy's control socket, in the directory with its certificates.
 const SOCKET: &str = "proxy.sock";
-/// How long it may take to carry one out.
+/// Maximum time to wait for the proxy's response to a command.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// What becomes of requests. Nothing of it is the default: they are passed on.
+/// The faults that the proxy injects. By default there are none, and requests are forwarded unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Faults {
-    /// Every connection is closed at once.
+    /// If true, every connection is closed immediately.
     pub is_away: bool,
-    /// How long requests wait before they are passed on.
+    /// Delay before each request is handled.
     pub delay: Duration,
-    /// What they are answered with instead.
+    /// An error response to send instead of forwarding the request.
     pub refusal: Option<Refusal>,
-    /// A bearer token that is answered with 401, as one that has expired.
+    /// A bearer token to treat as expired. Requests with this token get a 401 response.
     pub expired_token: Option<String>,
-    /// What lists have.
+    /// How list requests are answered.
     pub lists: Lists,
-    /// Only requests are concerned whose path contains this.
+    /// Limits the faults, except `is_away`, to requests whose path contains this text.
     pub only: String,
 }
 
-/// An answer of the server's that refuses a request.
+/// An injected HTTP error response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusal {
     /// The HTTP status, such as 429, 500 or 504.
     pub status: u16,
-    /// Seconds until the client may ask again.
+    /// The `Retry-After` header, in seconds.
     pub retry_after: Option<u32>,
 }
 
-/// What lists have. Lists that come as the beginning of a watch are refused unless all is as it should be, as older servers do.
+/// How the proxy answers list requests. In every mode except `Complete` it also rejects streaming lists, as older servers do.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Lists {
-    /// All that there is.
+    /// Lists are passed through unchanged.
     #[default]
     Complete,
-    /// What there was at this resource version.
+    /// Lists are stale: they show the state at this resource version.
     AsOf(String),
-    /// Nothing.
+    /// Lists contain no items.
     Empty,
 }
 
-/// A request that came.
+/// A request that the proxy received.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seen {
-    /// Its method.
+    /// The HTTP method.
     pub method: String,
-    /// Its path and query.
+    /// The path and query string.
     pub path: String,
-    /// When it came, after the proxy's start.
+    /// The arrival time, measured from the start of the proxy.
     pub at: Duration,
 }
 
-/// What the proxy is told.
+/// A command sent to the proxy's control socket.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Order {
-    /// What becomes of requests from now on; as before if it does not say.
+    /// The faults to inject from now on. None keeps the current faults.
     faults: Option<Faults>,
-    /// Whether running requests are ended, and watches with them.
+    /// Whether to close all open connections, which ends running requests and watches.
     hangs_up: bool,
 }
 
-/// A proxy that runs.
+/// A handle for controlling a running proxy.
 #[derive(Debug, Clone)]
 pub struct Proxy(PathBuf);
 
 impl Proxy {
-    /// The proxy whose files are in this folder.
+    /// Returns a handle to the proxy whose control socket is in `folder`.
     pub fn at(folder: &Path) -> Proxy {
         Proxy(folder.join(SOCKET))
     }
 
-    /// Says what becomes of requests from now on, and ends those that run. Gives the requests since the last order.
+    /// Sets the faults to inject, and closes all open connections. Returns the requests received since the previous command.
     ///
     /// # Errors
-    /// When the proxy does not answer.
+    /// Fails if the proxy does not respond.
     pub fn set(&self, faults: Faults) -> Result<Vec<Seen>> {
         self.order(&Order { faults: Some(faults), hangs_up: true })
     }
 
-    /// Ends all requests that run: clients lose their watches.
+    /// Closes all open connections, so that clients lose their watches. Returns the requests received since the previous
+    /// command.
     ///
     /// # Errors
-    /// When the proxy does not answer.
+    /// Fails if the proxy does not respond.
     pub fn hang_up(&self) -> Result<Vec<Seen>> {
         self.order(&Order { faults: None, hangs_up: true })
     }
 
-    /// The requests since the last order.
+    /// Returns the requests received since the previous command.
     ///
     /// # Errors
-    /// When the proxy does not answer.
+    /// Fails if the proxy does not respond.
     pub fn seen(&self) -> Result<Vec<Seen>> {
         self.order(&Order::default())
     }
@@ -118,6 +121,6 @@ impl Proxy {
         writeln!(stream, "{}", serde_json::to_string(order)?)?;
         let mut answer = String::new();
         BufReader::new(stream).read_line(&mut answer)?;
-        serde_json::from_str(&answer).context("the proxy has ended")
+        serde_json::from_str(&answer).context("the proxy exited without a valid response")
     }
 }

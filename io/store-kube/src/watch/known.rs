@@ -1,30 +1,30 @@
-//! What a watch has reported, so that a list after a gap tells what was deleted meanwhile.
+//! Tracks the objects that a watch has reported, so that a new list can reveal deletions that the watch missed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::value::RawValue;
 
-/// A part of what is known: if as much has disappeared at once, the server has to confirm it.
+/// If at least one in this many known objects disappears at once, the server must confirm the deletions.
 const MUCH: usize = 10;
 
-/// The version of an object, or of a list: numbers that grow (Kubernetes API concepts, "Resource versions"). 0 stands for one
-/// that is no number, as other servers behind the API may have; it is never compared.
+/// The resource version of an object or list, an increasing number (Kubernetes API concepts, "Resource versions"). 0 stands for
+/// a non-numeric version, which extension API servers may use, and is never compared.
 pub(super) type Version = u64;
 
 pub(super) fn version(text: &str) -> Version {
     text.parse().unwrap_or(0)
 }
 
-/// The objects of a kind that were reported, by name.
+/// The versions of all reported objects of one kind, by name.
 #[derive(Debug, Default)]
 pub(super) struct Known {
     versions: BTreeMap<Box<str>, Version>,
-    /// The newest state that the server has shown.
+    /// The highest resource version seen from the server.
     newest: Version,
 }
 
 impl Known {
-    /// How many there are.
+    /// Returns the number of known objects.
     pub(super) fn count(&self) -> usize {
         self.versions.len()
     }
@@ -33,17 +33,17 @@ impl Known {
         self.newest
     }
 
-    /// Notes that the server has shown this state.
+    /// Records a resource version seen from the server.
     pub(super) fn advance(&mut self, version: Version) {
         self.newest = self.newest.max(version);
     }
 
-    /// Whether a state is older than one that the server has shown before.
+    /// Returns true if `version` is older than a resource version that was already seen.
     pub(super) fn is_past(&self, version: Version) -> bool {
         version != 0 && version < self.newest
     }
 
-    /// Whether an object was reported in this version.
+    /// Returns true if this version of the object was already reported.
     pub(super) fn has(&self, name: &str, version: Version) -> bool {
         version != 0 && self.versions.get(name) == Some(&version)
     }
@@ -55,28 +55,28 @@ impl Known {
         }
     }
 
-    /// Forgets an object; returns whether it was known.
+    /// Removes an object. Returns true if it was known.
     pub(super) fn remove(&mut self, name: &str) -> bool {
         self.versions.remove(name).is_some()
     }
 
-    /// What a whole list lacks.
+    /// Returns the names of the known objects that are not in `listed`.
     pub(super) fn missing(&self, listed: &BTreeSet<Box<str>>) -> BTreeSet<Box<str>> {
         self.versions.keys().filter(|name| !listed.contains(*name)).cloned().collect()
     }
 
-    /// Whether so many are much of all.
+    /// Returns true if `gone` objects are so large a share of the known objects that the server must confirm their deletion.
     pub(super) fn is_much(&self, gone: usize) -> bool {
         gone > 0 && gone * MUCH >= self.versions.len()
     }
 }
 
-/// A list on its way in.
+/// A list of objects that is still being received.
 #[derive(Debug, Default)]
 pub(super) struct Listing {
-    /// Everything in it so far.
+    /// The names of all objects received so far.
     pub(super) names: BTreeSet<Box<str>>,
-    /// What is new or another, held back until the list is known to be whole and newer than what is known.
+    /// New and changed objects. They are held back until the list is known to be complete and not older than the known state.
     pub(super) changed: Vec<(Box<str>, Version, Box<RawValue>)>,
 }
 

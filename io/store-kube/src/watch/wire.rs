@@ -1,4 +1,4 @@
-//! Lists and watch events as they come over the wire.
+//! Wire formats of Kubernetes lists and watch events.
 
 use http_body_util::BodyExt;
 use kube::client::Body;
@@ -11,7 +11,7 @@ use crate::KubeError;
 #[derive(Deserialize)]
 pub(super) struct Page<'a> {
     pub(super) metadata: PageMeta,
-    /// None stands for none, too.
+    /// The objects on this page. An empty list may be sent as `null` or omitted.
     #[serde(borrow, default)]
     pub(super) items: Option<Vec<&'a RawValue>>,
 }
@@ -20,12 +20,12 @@ pub(super) struct Page<'a> {
 #[serde(rename_all = "camelCase")]
 pub(super) struct PageMeta {
     pub(super) resource_version: String,
-    /// Where the next page begins; absent or empty on the last one.
+    /// The continue token for the next page. Absent or empty on the last page.
     #[serde(rename = "continue", default)]
     pub(super) next: Option<String>,
 }
 
-/// A line of a watch.
+/// One line of a watch response, which holds one event.
 #[derive(Deserialize)]
 pub(super) struct Line<'a> {
     #[serde(rename = "type")]
@@ -44,7 +44,7 @@ pub(super) enum Kind {
     Error,
 }
 
-/// Just enough of an object to know which one it is.
+/// The metadata that identifies an object: name, namespace and resource version.
 #[derive(Deserialize)]
 pub(super) struct Head {
     metadata: HeadMeta,
@@ -60,7 +60,7 @@ struct HeadMeta {
 }
 
 impl Head {
-    /// Its name, behind its namespace and a slash if it lives in one.
+    /// Returns `NAMESPACE/NAME`, or just the name if the object has no namespace.
     pub(super) fn name(&self) -> Box<str> {
         match self.metadata.namespace.as_deref() {
             None | Some("") => self.metadata.name.as_str().into(),
@@ -73,7 +73,7 @@ impl Head {
     }
 }
 
-/// A state that the watch has reached, without any change.
+/// A `BOOKMARK` event: the resource version that the watch has reached, without any changed object.
 #[derive(Deserialize)]
 pub(super) struct Bookmark {
     metadata: BookmarkMeta,
@@ -98,19 +98,19 @@ impl Bookmark {
         &self.metadata.resource_version
     }
 
-    /// Whether everything that there was has come before it.
+    /// Returns true if this bookmark marks the end of a streaming list.
     pub(super) fn ends_list(&self) -> bool {
         let notes = self.metadata.annotations.as_ref();
         notes.and_then(|notes| notes.initial_events_end.as_deref()) == Some("true")
     }
 }
 
-/// An answer, line by line.
+/// Reads an HTTP response body line by line.
 pub(super) struct Lines {
     body: Body,
-    /// What has come and was not returned.
+    /// Bytes that were received but not yet returned.
     buffer: Vec<u8>,
-    /// So much of it has no end of a line.
+    /// Number of bytes at the start of `buffer` that are known to contain no newline.
     searched: usize,
 }
 
@@ -119,8 +119,8 @@ impl Lines {
         Lines { body, buffer: Vec::new(), searched: 0 }
     }
 
-    /// Returns the next line, without its end; None once the server has ended the answer. Nothing is lost if nobody waits for it
-    /// any more.
+    /// Returns the next line without its newline, or None once the response has ended. Cancel-safe: dropping the future loses
+    /// no data.
     pub(super) async fn next_line(&mut self) -> Result<Option<Vec<u8>>, KubeError> {
         loop {
             let new = self.buffer.get(self.searched..).unwrap_or_default();
@@ -139,7 +139,7 @@ impl Lines {
                     }
                 }
                 Some(Err(error)) => return Err(error.into()),
-                // A line that was cut off comes again with the next watch.
+                // Discard an incomplete last line. The next watch receives that event again.
                 None => return Ok(None),
             }
         }

@@ -1,8 +1,8 @@
-//! What a watch reports while all goes well.
+//! Tests of watches against a healthy API server.
 
 use crate::place::{config_maps, everywhere};
 
-/// Kubernetes 1.20 does not list within watches, and gives pages of 500.
+/// Kubernetes 1.20 has no streaming lists, so the list arrives in pages of 500 objects.
 #[test]
 fn more_objects_than_a_page_has_are_all_reported() {
     everywhere("pages", |place| {
@@ -18,7 +18,7 @@ fn everything_is_reported_and_then_every_change() {
         place.apply("a", "1");
         place.apply("b", "1");
         let mut seen = place.watch();
-        // Kubernetes puts its authorities into every namespace.
+        // Ignore the ConfigMap with CA certificates that Kubernetes adds to every namespace.
         let ours =
             |all: Vec<String>| all.into_iter().filter(|it| !it.starts_with("kube-")).collect::<Vec<_>>();
         assert_eq!(ours(seen.synced()), ["a=1", "b=1"]);

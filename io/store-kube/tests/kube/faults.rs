@@ -1,4 +1,4 @@
-//! What a watch reports while the server fails: nothing that is not so, and afterwards everything.
+//! Tests of watches against a failing API server. A watch must report nothing false, and must catch up after the failure.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use tartan_store_kube::{KubeClient, KubeConfig, Resource};
 use crate::place::{Seen, config_maps};
 use tartan_testkit::api_server::Server;
 
-/// A kind that somebody has defined.
+/// The API path of the custom resources in these tests.
 const API: &str = "/apis/example.org/v1";
 
 fn start(server: &Server) -> (KubeClient, Seen) {
@@ -25,7 +25,7 @@ fn delete(server: &Server, name: &str) {
     server.delete(&format!("/api/v1/namespaces/shop/configmaps/{name}"));
 }
 
-/// A server with these objects.
+/// Starts a fake API server that has ConfigMaps with these names.
 fn server(names: &[&str]) -> Server {
     let server = Server::start();
     names.iter().for_each(|name| put(&server, name, "1"));
@@ -36,7 +36,7 @@ fn server(names: &[&str]) -> Server {
 fn a_server_that_does_not_list_within_watches_is_asked_for_pages() {
     let server = Server::start();
     server.list_apart();
-    // More than one page.
+    // Create more objects than fit on one page.
     (0..700).for_each(|number| put(&server, &format!("a{number}"), "1"));
     server.expire_pages(1);
     let (_client, mut seen) = start(&server);
@@ -113,13 +113,13 @@ fn after_an_outage_a_new_list_tells_what_was_deleted_meanwhile() {
     delete(&server, "b");
     put(&server, "c", "2");
     put(&server, "d", "1");
-    // The state from which the watch would go on is forgotten.
+    // Expire the resource version from which the watch would resume.
     server.compact();
     seen.stays(Duration::from_millis(300));
     server.come_back();
     let back = Instant::now();
     seen.until(|seen| seen.is_synced && seen.all() == ["a=1", "c=2", "d=1"]);
-    // There are a few pauses of up to a second. After a long outage they are longer.
+    // Recovery includes a few backoff delays of up to one second each. They would be longer after a long outage.
     assert!(back.elapsed() < Duration::from_secs(10), "{:?}", back.elapsed());
     assert!(client.is_reachable());
 }
@@ -140,7 +140,7 @@ fn a_list_that_is_cut_off_takes_nothing_away() {
     seen.until(|seen| seen.is_synced && seen.all() == ["a=1", "b=1"]);
 }
 
-/// Has the server forget from where the watch would go on, after a change.
+/// Forces a new list: interrupts the watch, adds an object, and expires the watch's resource version.
 fn force_list(server: &Server, seen: &mut Seen) {
     server.go_away();
     seen.until(|seen| !seen.is_synced);
@@ -182,7 +182,7 @@ fn an_empty_list_does_not_take_away_what_has_changed_since() {
     seen.until(|seen| seen.is_synced && seen.all() == ["a=2"]);
 }
 
-/// It has lost its label, or is another one of that name, as a pod that has moved to another node.
+/// The object may have lost its label, or have been recreated under the same name, like a pod that moved to another node.
 #[test]
 fn an_object_that_a_selector_does_not_choose_any_more_goes() {
     for resource in [config_maps().with_label("app", "web"), config_maps().with_field("data.text", "1")] {
@@ -246,7 +246,7 @@ fn a_server_that_wants_to_be_left_alone_is() {
     assert_eq!(seen.failures.len(), 2, "{:?}", seen.failures);
 }
 
-/// Kubelets renew the tokens of pods in their files.
+/// The kubelet renews a pod's service account token by rewriting the token file.
 #[test]
 fn a_renewed_token_is_read_from_its_file() {
     let server = server(&["a"]);
@@ -272,19 +272,19 @@ fn objects_whose_kind_is_deleted_stay_in_force() {
     let client = KubeClient::open(&KubeConfig::File(server.kubeconfig())).unwrap();
     let mut seen = Seen::start(&client, things());
     assert_eq!(seen.synced(), ["a=1", "b=1"]);
-    // One that is deleted by itself goes.
+    // An object that is deleted individually is reported as deleted.
     server.delete(&format!("{API}/things/b"));
     seen.until(|seen| seen.all() == ["a=1"]);
     server.undefine(API, "things");
     seen.until(|seen| seen.failures.iter().any(|why| why.contains("has no things")));
     assert_eq!(seen.all(), ["a=1"]);
-    // It is defined again, and its objects are written again.
+    // Define the kind again, and write its objects again.
     server.define(API, "things");
     server.put(&format!("{API}/things/a"), json!({"data": {"text": "2"}}));
     seen.until(|seen| seen.is_synced && seen.all() == ["a=2"]);
 }
 
-/// The server may have the kind again before a watch notices that it was away.
+/// The CRD can be replaced so quickly that the watch never sees the kind missing.
 #[test]
 fn objects_whose_definition_is_replaced_are_to_be_written_again_and_stay_in_force() {
     const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1";
@@ -321,7 +321,7 @@ fn an_empty_list_of_a_kind_that_was_away_hides_no_change() {
     seen.until(|seen| !seen.is_synced);
     server.put(&path, json!({"data": {"text": "2"}}));
     server.list_nothing();
-    // A server that has just started does not know yet what is defined in the cluster.
+    // A server that has just started has not loaded its CRDs yet, and answers 404.
     server.refuse(&[(404, 0); 3]);
     server.come_back();
     seen.until(|seen| seen.failures.iter().any(|why| why.contains("1 of 1 things have disappeared")));
@@ -333,7 +333,7 @@ fn an_empty_list_of_a_kind_that_was_away_hides_no_change() {
 fn where_an_optional_kind_is_missing_there_are_no_objects_until_it_is_defined() {
     let server = Server::start();
     let client = KubeClient::open(&KubeConfig::File(server.kubeconfig())).unwrap();
-    // The agent has no right to read what is not there.
+    // The server answers 403, because the agent has no permission for a kind that does not exist.
     server.refuse(&[(403, 0)]);
     let mut seen = Seen::start(&client, Resource::custom(API, "things").optional());
     assert!(seen.synced().is_empty());

@@ -1,6 +1,7 @@
-//! The client against an API server made of data, and against a real one where `TARTAN_TEST_KUBECONFIG` names a kubeconfig.
+//! Tests of the Kubernetes client against a fake API server, and also against a real one if `TARTAN_TEST_KUBECONFIG` names a
+//! kubeconfig.
 
-// Integration tests are always compiled for testing; saying so lets clippy see test code in the helpers, too.
+// `#[cfg(test)]` is always true in integration tests. It is here so that clippy treats helper functions as test code too.
 #[cfg(test)]
 mod changes;
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Where a test runs, and what its watches have reported.
+//! Test helpers: a cluster with a namespace for each test, and a recorder of watch events.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,9 +10,9 @@ use tartan_store_kube::{Event, KubeClient, KubeConfig, Resource};
 
 use tartan_testkit::api_server::Server;
 
-/// Names the kubeconfig of a real cluster, on which tests may make what they like in namespaces of their own.
+/// Environment variable with the kubeconfig path of a real cluster. Tests create their own namespaces in that cluster.
 const REAL: &str = "TARTAN_TEST_KUBECONFIG";
-/// How long anything may take.
+/// Maximum time that a test waits for a condition.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A cluster with a namespace for one test.
@@ -22,7 +22,7 @@ pub(crate) struct Place {
     _server: Option<Server>,
 }
 
-/// Runs a test on a server made of data, and on a real one if there is one.
+/// Runs a test against a fake API server, and also against a real cluster if one is configured.
 pub(crate) fn everywhere(name: &str, test: impl Fn(&Place)) {
     let server = Server::start();
     let config = server.kubeconfig();
@@ -45,7 +45,7 @@ impl Place {
         Place { client, namespace, _server: server }
     }
 
-    /// The name of an object in the test's namespace.
+    /// Returns `NAMESPACE/NAME` for an object in the test's namespace.
     pub(crate) fn name(&self, name: &str) -> String {
         format!("{}/{name}", self.namespace)
     }
@@ -58,7 +58,7 @@ impl Place {
         self.client.apply(&config_maps(), &self.name(name), &object).unwrap();
     }
 
-    /// Follows the ConfigMaps of the test's namespace.
+    /// Starts a watch on the ConfigMaps in the test's namespace.
     pub(crate) fn watch(&self) -> Seen {
         Seen::start(&self.client, config_maps().with_field("metadata.namespace", &self.namespace))
     }
@@ -66,18 +66,18 @@ impl Place {
 
 impl Drop for Place {
     fn drop(&mut self) {
-        // A real cluster has it no longer than it must.
+        // Do not leave the test's namespace behind in a real cluster.
         let _ = self.client.delete(&Resource::builtin("/api/v1", "namespaces"), &self.namespace, None);
     }
 }
 
-/// What a watch has reported: the texts of ConfigMaps by name, as far as they were taken in.
+/// The state built from the watch events processed so far, mainly the text of each ConfigMap by name.
 pub(crate) struct Seen {
     events: Receiver<Event<String>>,
     pub(crate) texts: BTreeMap<String, String>,
-    /// What has to be written again.
+    /// The names of the objects that were reported as `Lost`.
     pub(crate) lost: Vec<String>,
-    /// What went wrong, in order.
+    /// The reported failure messages, in order.
     pub(crate) failures: Vec<String>,
     pub(crate) is_synced: bool,
 }
@@ -93,7 +93,7 @@ impl Seen {
         Seen { events, texts: BTreeMap::new(), lost: Vec::new(), failures: Vec::new(), is_synced: false }
     }
 
-    /// Takes in the next event, if there is one within this time.
+    /// Processes the next event. Returns false if none arrives within `time`.
     fn take(&mut self, time: Duration) -> bool {
         match self.events.recv_timeout(time) {
             Ok(Event::Put(name, text)) => drop(self.texts.insert(name, text)),
@@ -109,7 +109,7 @@ impl Seen {
         true
     }
 
-    /// Waits until what is known is as it should be.
+    /// Processes events until `is_right` returns true. Panics on timeout.
     #[track_caller]
     pub(crate) fn until(&mut self, is_right: impl Fn(&Seen) -> bool) {
         let deadline = Instant::now() + PATIENCE;
@@ -120,20 +120,20 @@ impl Seen {
         }
     }
 
-    /// Waits until everything is known, and returns the names in it, without their namespaces, with their texts.
+    /// Waits until the watch is synced, and returns all objects as `NAME=TEXT`.
     #[track_caller]
     pub(crate) fn synced(&mut self) -> Vec<String> {
         self.until(|seen| seen.is_synced);
         self.all()
     }
 
-    /// What is known, as `NAME=TEXT`.
+    /// Returns all known objects as `NAME=TEXT`, without their namespaces.
     pub(crate) fn all(&self) -> Vec<String> {
         let short = |name: &String| name.rsplit('/').next().unwrap_or_default().to_owned();
         self.texts.iter().map(|(name, text)| format!("{}={text}", short(name))).collect()
     }
 
-    /// Takes in what comes within a while, during which nothing of this may change.
+    /// Processes events for `time`, and asserts that the known objects do not change.
     #[track_caller]
     pub(crate) fn stays(&mut self, time: Duration) {
         let (before, end) = (self.texts.clone(), Instant::now() + time);

@@ -1,4 +1,4 @@
-//! Single requests.
+//! Tests of single API requests: create, apply, get, list and delete.
 
 use serde_json::{Value, json};
 use tartan_store_kube::Resource;
@@ -13,10 +13,10 @@ fn an_object_is_created_once_applied_read_and_deleted() {
         let metadata = json!({"name": "a", "namespace": namespace});
         let object =
             json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"text": "1"}});
-        // A kind in a namespace is created below that.
+        // A namespaced object is created under the path of its namespace.
         let here = config_maps().in_namespace(namespace);
         assert!(place.client.create(&here, &object).unwrap());
-        assert!(!place.client.create(&here, &object).unwrap(), "somebody was quicker");
+        assert!(!place.client.create(&here, &object).unwrap(), "the object already exists");
         place.apply("a", "2");
         let read: Value = place.client.get(&config_maps(), &name).unwrap().unwrap();
         assert_eq!(read["data"]["text"], "2");

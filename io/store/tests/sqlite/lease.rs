@@ -1,4 +1,4 @@
-//! Leases by the clock of the machine.
+//! Tests of leases and the clock that times them.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -32,7 +32,7 @@ fn leases_are_no_entries_and_make_no_revision() {
     assert_eq!(store.list("").unwrap().revision, before);
 }
 
-/// A clock that tests set, in seconds since boot.
+/// A fake clock that tests set, in seconds since boot.
 static CLOCK: AtomicU64 = AtomicU64::new(1_000_000);
 
 fn clock() -> io::Result<Duration> {
@@ -45,7 +45,7 @@ fn a_lease_goes_by_the_clock_that_was_handed_in_however_it_jumps() {
     let open = || Sqlite::open_by(&place.file, clock).unwrap();
     let (one, other) = (open(), open());
     one.take_lease("n1", "id-1", LONG, false).unwrap();
-    // The machine slept for an hour: nobody renewed, and whoever comes first goes on.
+    // Simulate a suspend of one hour. The lease expires, and the first holder to renew or take it wins.
     CLOCK.fetch_add(3600, Ordering::Relaxed);
     assert_eq!(other.leases().unwrap()[0].expires_in, None);
     one.renew_lease("n1", "id-1", LONG).unwrap();
@@ -54,7 +54,7 @@ fn a_lease_goes_by_the_clock_that_was_handed_in_however_it_jumps() {
     other.take_lease("n1", "id-2", LONG, false).unwrap();
     assert!(matches!(one.renew_lease("n1", "id-1", LONG), Err(StoreError::LeaseLost { .. })));
     assert!(matches!(one.take_lease("n1", "id-1", LONG, false), Err(StoreError::Held { .. })));
-    // Backwards, which no boot clock goes: the holder stays the holder.
+    // Move the clock backward, which a real boot clock never does. The holder must keep the lease.
     CLOCK.fetch_sub(7200, Ordering::Relaxed);
     assert!(other.leases().unwrap()[0].expires_in.is_some());
     assert!(matches!(one.take_lease("n1", "id-1", LONG, false), Err(StoreError::Held { .. })));

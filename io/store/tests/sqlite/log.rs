@@ -1,4 +1,4 @@
-//! A write-ahead log that somebody else moves into the file.
+//! Tests in which a separate connection checkpoints the write-ahead log.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,7 +23,7 @@ fn a_log_that_is_left_alone_grows_until_another_moves_it() {
     for n in 0..800 {
         put(&writer, &format!("k{n}"), &value);
     }
-    // Ordinary connections move it at 1000 pages of 4 KiB.
+    // An ordinary connection would have checkpointed at 1000 pages of 4 KiB.
     assert!(log_size(&place) > 6 << 20, "{}", log_size(&place));
     mover.checkpoint().unwrap();
     assert_eq!(log_size(&place), 0);

@@ -1,6 +1,6 @@
-//! The SQLite driver on real files.
+//! Tests of the SQLite driver on real files.
 
-// Integration tests are always compiled for testing; saying so lets clippy see test code in the helpers, too.
+// `#[cfg(test)]` is always true in integration tests. It is here so that clippy treats helper functions as test code too.
 #[cfg(test)]
 mod lease;
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Opening: what is made, and every refusal with its words.
+//! Tests of opening a database: the files that are created, and each error with its message.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -136,7 +136,8 @@ fn a_newer_schema_is_refused() {
 
 #[test]
 fn a_network_filesystem_is_refused_in_these_words() {
-    // Whether a filesystem is one is tested beside the list of magic numbers; mounting one takes a server.
+    // Mounting a network filesystem needs a server, so only the message is tested here. Detection has a unit test in
+    // `src/open.rs`.
     let error = OpenError::NetworkFilesystem { path: "/net/tartan.db".into(), filesystem: "NFS" };
     assert_eq!(
         error.to_string(),
@@ -152,7 +153,7 @@ fn what_may_not_be_written_is_refused() {
     let as_nobody = |path: &Path| {
         thread::scope(|scope| {
             let opening = scope.spawn(|| {
-                // Of this thread only, and it takes root's rights on files away (setfsuid(2)).
+                // This affects only the current thread, and drops root's file access privileges (setfsuid(2)).
                 setfsuid(nobody);
                 refusal(path)
             });

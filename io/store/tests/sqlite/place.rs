@@ -1,4 +1,4 @@
-//! A store in a folder of its own.
+//! Test helper: a store in a temporary directory.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use tartan_store::{Sqlite, Store};
 use tartan_testkit::store_suite::Shared;
 
-/// A folder that vanishes with the test, and the database's path in it.
+/// A temporary directory, and the path of the database file in it.
 pub(crate) struct Place {
     pub(crate) folder: tempfile::TempDir,
     pub(crate) file: PathBuf,
@@ -19,12 +19,12 @@ impl Place {
         Place { folder, file }
     }
 
-    /// One more instance on the same file, as another agent would open it.
+    /// Opens another store instance on the same file, as another agent would.
     pub(crate) fn open(&self) -> Sqlite {
         Sqlite::open(&self.file).unwrap()
     }
 
-    /// Where watchers hang their sockets.
+    /// Returns the directory that holds the watchers' notification sockets.
     pub(crate) fn bells(&self) -> PathBuf {
         self.folder.path().join("tartan.db.watch")
     }
@@ -35,13 +35,13 @@ impl Shared for Place {
         Box::new(self.open())
     }
 
-    /// Longer than a busy machine takes for a few calls.
+    /// Returns a short lease duration that is still longer than a few store calls take on a busy machine.
     fn brief(&self) -> Duration {
         Duration::from_secs(1)
     }
 }
 
-/// The names in a folder.
+/// Returns the file names in a directory.
 pub(crate) fn names(folder: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(folder).unwrap();
     entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()

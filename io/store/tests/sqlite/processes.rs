@@ -1,4 +1,4 @@
-//! Several processes on one file, as several agents are: this test program starts itself again.
+//! Tests in which several processes share one file, as agents do. The test binary starts copies of itself.
 
 use std::env;
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use tartan_testkit::store_suite::woken;
 const FILE: &str = "TARTAN_STORE_TEST_FILE";
 const KEYS: usize = 100;
 
-/// What a child process does; without the variable there is nothing to do.
+/// The body of a child process. Does nothing unless the parent test has set the environment variable.
 #[test]
 fn child_claims_keys() {
     let Some(file) = env::var_os(FILE).map(PathBuf::from) else { return };

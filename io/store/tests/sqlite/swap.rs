@@ -1,4 +1,4 @@
-//! Files under a store that serves.
+//! Tests of the database file's identity, including its removal or replacement while the store is open.
 
 use crate::place::Place;
 use tartan_store::{Expect, History, Store, StoreError};

@@ -1,4 +1,4 @@
-//! Watching across instances: bells that wake, and a log that forgets.
+//! Tests of watches across store instances: notifications, and compaction of the revision log.
 
 use std::os::unix::net::UnixDatagram;
 use std::thread;
@@ -106,10 +106,10 @@ fn a_watch_behind_the_log_is_told_to_list_anew() {
     }
     eprintln!("{LOG_KEEP} writes in {:?}", begin.elapsed());
     assert!(matches!(behind.changes(), Err(StoreError::Compacted)));
-    assert!(matches!(behind.changes(), Err(StoreError::Compacted)), "it stays so");
+    assert!(matches!(behind.changes(), Err(StoreError::Compacted)), "the error must persist");
     assert_eq!(keys(&just_there.changes().unwrap()), ["k"]);
 
     let listing = store.list("").unwrap();
-    assert_eq!(listing.entries.len(), 2, "only the log forgets");
+    assert_eq!(listing.entries.len(), 2, "compaction must not remove entries");
     assert_eq!(listing.revision, Revision(LOG_KEEP + 1));
 }

@@ -1,4 +1,4 @@
-//! Ethernet frames of both ends pass, so that they are on one segment.
+//! Tests that the tunnel carries Ethernet frames, so that both nodes are on one segment.
 
 use std::net::IpAddr;
 use std::thread;
@@ -8,7 +8,7 @@ use tartan_model::{Cipher, Family};
 
 use crate::lan::{Lan, Node, Setup, transfer_to};
 
-/// Puts a node on the segment, and returns its addresses there.
+/// Connects a node to the Ethernet segment, and returns its IPv4 and IPv6 addresses on that segment.
 fn join_segment(node: &Node, number: u8) -> [IpAddr; 2] {
     node.tunnel().use_segment(true);
     let end = Instant::now() + Duration::from_secs(5);
@@ -26,18 +26,19 @@ fn two_nodes_are_on_one_segment() {
         let mut lan = Lan::new(Family::Ipv4, &Setup { cipher, ..Setup::default() });
         let [one, two] = &mut lan.nodes;
         let addresses = [join_segment(one, 1), join_segment(two, 2)];
-        // They find each other by broadcasts and multicasts, and streams pass by super-packets.
+        // This tests broadcast and multicast (ARP and neighbor discovery), and GSO packets (the TCP streams).
         for (from, to) in addresses[0].into_iter().zip(addresses[1]) {
             transfer_to([one, two], to, 4 << 20, |_| ());
             transfer_to([two, one], from, 4 << 20, |_| ());
         }
-        // The next agent finds the device as it was.
+        // A restarted agent reuses the device with its addresses.
         drop(one.tunnel.take());
         one.start(&Setup::default());
         one.set_peer(cipher);
         one.tunnel().use_segment(true);
         transfer_to([one, two], addresses[1][0], 1 << 20, |_| ());
-        // Once nobody needs it, it may be deleted for good. The answer says that the thread has closed it.
+        // Once the segment is disabled, a deleted device must not be recreated. `drops()` waits until the thread has handled
+        // earlier commands.
         one.tunnel().use_segment(false);
         one.tunnel().drops();
         one.ip("link delete tartan-l2");

@@ -1,4 +1,4 @@
-//! Two nodes on one link, each with a tunnel, and what their pods send.
+//! Test helpers: two nodes on one link, each with a tunnel, and traffic between their pods.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -16,23 +16,24 @@ use tartan_io_tunnel::{Config, Event, Tunnel, TunnelPeer};
 use tartan_kernel::netns;
 use tartan_model::{Cipher, Family, NodeId};
 
-/// How long something may take that should happen at once.
+/// Timeout for operations that should complete immediately.
 const PATIENCE: Duration = Duration::from_secs(10);
 const PORT: u16 = 8473;
-/// How many pairs of nodes this process has made.
+/// Number of node pairs that this process has created, used for unique namespace names.
 static PAIRS: AtomicU32 = AtomicU32::new(0);
-/// Read while a program runs: it begins with copies of all descriptors here, which keep the ports of other tests in use.
+/// Read-locked while a child process runs. A child starts with copies of all descriptors of this process, which keeps other
+/// tests' ports in use.
 static PROGRAMS: RwLock<()> = RwLock::new(());
 
-/// Two nodes. They go with this.
+/// Two connected nodes. Dropping this value deletes their network namespaces.
 pub(crate) struct Lan {
     pub(crate) nodes: [Node; 2],
 }
 
-/// A node: a network namespace whose addresses on `lo` stand for its pods'.
+/// A simulated node: a network namespace in which addresses on `lo` represent the node's pods.
 pub(crate) struct Node {
     name: String,
-    /// 1 or 2.
+    /// The node's number: 1 or 2.
     number: u8,
     netns: OwnedFd,
     underlay: Family,
@@ -40,16 +41,16 @@ pub(crate) struct Node {
     events: Option<Receiver<Event>>,
 }
 
-/// What both ends are configured with.
+/// The tunnel settings of both nodes.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Setup {
     pub(crate) cipher: Option<Cipher>,
-    /// The threads of each node.
+    /// Number of worker threads on each node.
     pub(crate) queues: [u8; 2],
 }
 
 impl Lan {
-    /// Two nodes with running tunnels over IPv4 or IPv6, that have found each other.
+    /// Creates two nodes with tunnels over IPv4 or IPv6, and waits until each sees the other as alive.
     pub(crate) fn new(underlay: Family, setup: &Setup) -> Lan {
         let pair = PAIRS.fetch_add(1, Ordering::Relaxed);
         let nodes = [1, 2].map(|number| {
@@ -93,13 +94,13 @@ impl Node {
             random: self.number.into(),
         };
         let report = move |event| drop(sender.send(event));
-        // None of those that run now has the socket of the last tunnel after this.
+        // Wait for the running child processes, so that none still holds the socket of the previous tunnel.
         drop(PROGRAMS.write().unwrap());
         self.tunnel = Some(self.inside(|| Tunnel::start(config, report)).unwrap());
         self.events = Some(events);
     }
 
-    /// Tells the tunnel of the other node.
+    /// Configures the other node as the tunnel's peer.
     pub(crate) fn set_peer(&self, cipher: Option<Cipher>) {
         let other = 3 - self.number;
         let peer = TunnelPeer {
@@ -114,7 +115,7 @@ impl Node {
         self.tunnel().set(BTreeMap::from([(id(other), peer)]));
     }
 
-    /// Does with the device what the agent does.
+    /// Sets the device's MTU and adds routes to the other node's pods, as the agent would.
     pub(crate) fn add_routes(&self) {
         self.ip("link set tartan-sl mtu 1430");
         for (range, pod) in ranges(3 - self.number).into_iter().zip(self.pods()) {
@@ -123,34 +124,34 @@ impl Node {
     }
 
     pub(crate) fn tunnel(&self) -> &Tunnel {
-        self.tunnel.as_ref().expect("it runs")
+        self.tunnel.as_ref().expect("the tunnel must be running")
     }
 
-    /// Where it receives frames.
+    /// Returns the UDP address on which the node's tunnel listens.
     pub(crate) fn address(&self) -> SocketAddr {
         address(self.underlay, self.number)
     }
 
-    /// The addresses of its pods: IPv4 and IPv6.
+    /// Returns the IPv4 and IPv6 addresses of the node's pods.
     pub(crate) fn pods(&self) -> [IpAddr; 2] {
         [format!("10.{}.0.1", self.number), format!("fd0{}::1", self.number)]
             .map(|address| address.parse().unwrap())
     }
 
     pub(crate) fn wait_for(&self, wanted: impl Fn(&Event) -> bool) {
-        let events = self.events.as_ref().expect("it runs");
+        let events = self.events.as_ref().expect("the tunnel must be running");
         let end = Instant::now() + PATIENCE;
         while !events.recv_timeout(end - Instant::now()).is_ok_and(|event| wanted(&event)) {
             assert!(Instant::now() < end, "no such event");
         }
     }
 
-    /// Runs `ip` there, which must succeed.
+    /// Runs `ip` in the node's namespace, and panics if it fails.
     pub(crate) fn ip(&self, words: &str) {
         self.try_ip(words).unwrap_or_else(|error| panic!("ip {words}: {error}"));
     }
 
-    /// Runs `ip` there. Returns what it complains of.
+    /// Runs `ip` in the node's namespace. On failure, returns its stderr.
     pub(crate) fn try_ip(&self, words: &str) -> Result<(), String> {
         let _runs = PROGRAMS.read().unwrap();
         let done = Command::new("ip").args(["-n", &self.name]).args(words.split(' ')).output().unwrap();
@@ -170,14 +171,14 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // The threads end before their namespace.
+        // Stop the tunnel's threads before deleting their namespace.
         drop(self.tunnel.take());
         let _ = netns::remove(&self.name);
     }
 }
 
-/// Sends so many bytes by TCP from one node's pod to another's, and checks them. `progress` learns how many have come. Returns
-/// the longest time without any.
+/// Sends `bytes` bytes over TCP from one node's pod to the other node's pod, and verifies them. Calls `progress` with the
+/// number of bytes received so far. Returns the longest time without any data.
 pub(crate) fn transfer(
     ends: [&Node; 2],
     family: Family,
@@ -187,7 +188,7 @@ pub(crate) fn transfer(
     transfer_to(ends, ends[1].pods()[usize::from(family == Family::Ipv6)], bytes, progress)
 }
 
-/// Does so to an address of the receiver.
+/// Like `transfer`, but sends to a given address of the receiving node.
 pub(crate) fn transfer_to(
     [from, to]: [&Node; 2],
     address: IpAddr,
@@ -199,7 +200,7 @@ pub(crate) fn transfer_to(
     let mut sender = from.inside(|| TcpStream::connect_timeout(&target, PATIENCE)).unwrap();
     let (mut receiver, _) = listener.accept().unwrap();
     receiver.set_read_timeout(Some(PATIENCE)).unwrap();
-    // A period that no size of packets shares.
+    // 251 is prime, so the pattern does not line up with packet boundaries.
     let byte = |at: usize| (at % 251) as u8;
     let sending = thread::spawn(move || {
         let content: Vec<u8> = (0..bytes).map(byte).collect();
@@ -208,8 +209,8 @@ pub(crate) fn transfer_to(
     let (mut received, mut buffer, mut last, mut longest) =
         (0, vec![0; 1 << 18], Instant::now(), Duration::ZERO);
     while received < bytes {
-        let length = receiver.read(&mut buffer).expect("bytes go on coming");
-        assert!(length > 0, "all bytes come");
+        let length = receiver.read(&mut buffer).expect("the transfer must not stall");
+        assert!(length > 0, "the connection closed before all bytes arrived");
         assert!(buffer[..length].iter().enumerate().all(|(at, got)| *got == byte(received + at)));
         received += length;
         longest = longest.max(last.elapsed());
@@ -232,7 +233,7 @@ fn address(family: Family, number: u8) -> SocketAddr {
     SocketAddr::new(address, PORT)
 }
 
-/// The ranges of a node's pods.
+/// Returns the IPv4 and IPv6 pod CIDRs of a node.
 fn ranges(number: u8) -> [String; 2] {
     [format!("10.{number}.0.0/16"), format!("fd0{number}::/16")]
 }

@@ -1,4 +1,4 @@
-//! Tunnels between network namespaces, on the real kernel.
+//! Tests of tunnels between network namespaces, on the real kernel.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -1,4 +1,4 @@
-//! Packets of both families pass over both, sealed and plain.
+//! Tests that IPv4 and IPv6 packets pass over IPv4 and IPv6 underlays, with and without encryption.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ fn streams_and_datagrams_pass() {
                 transfer([two, one], family, 4 << 20, |_| ());
                 let at = usize::from(family == Family::Ipv6);
                 let (sender, receiver) = (one.datagrams(one.pods()[at]), two.datagrams(two.pods()[at]));
-                // The longest has to be sent in parts, by the pod's kernel.
+                // The pod's kernel has to fragment the longest datagram.
                 for length in [0, 1, 1000, 1400, 1422, 9000] {
                     let content: Vec<u8> = (0..length).map(|at| at as u8).collect();
                     sender.send_to(&content, receiver.local_addr().unwrap()).unwrap();
@@ -38,7 +38,7 @@ fn nodes_with_several_threads_talk_to_those_with_one() {
     for queues in [[2, 2], [3, 1]] {
         let lan = Lan::new(Family::Ipv4, &Setup { queues, ..Setup::default() });
         let [one, two] = &lan.nodes;
-        // Flows are spread over the threads.
+        // Use several flows, so that they are spread over the threads.
         for family in Family::ALL.into_iter().cycle().take(6) {
             transfer([one, two], family, 1 << 20, |_| ());
             transfer([two, one], family, 1 << 20, |_| ());
@@ -53,7 +53,7 @@ fn handshakes_pass_and_strangers_do_not() {
     let hello = vec![tartan_handshake::FIRST_BYTE, 1, 2, 3];
     one.tunnel().send_handshake(two.address(), hello.clone());
     two.wait_for(|event| *event == Event::Handshake(one.address(), hello.clone()));
-    // Another program of the peer has another port.
+    // Send from the peer's IP address but from a different port, like another program on that host.
     let stranger = one.datagrams(one.address().ip());
     for content in [&[0x90; 60][..], &[0; 60]] {
         stranger.send_to(content, two.address()).unwrap();

@@ -1,4 +1,4 @@
-//! What happens when the agent ends and starts again, or somebody deletes the device.
+//! Tests of agent restarts and of the deletion of the tunnel device.
 
 use std::net::UdpSocket;
 use std::thread;
@@ -8,14 +8,14 @@ use tartan_model::Family;
 
 use crate::lan::{Lan, Setup, transfer};
 
-/// Sends a datagram each millisecond for a while, and returns the longest time in which none came.
+/// Sends one datagram per millisecond for `time`, and returns the longest gap between received datagrams.
 fn longest_gap(sender: UdpSocket, receiver: &UdpSocket, time: Duration) -> Duration {
     let to = receiver.local_addr().unwrap();
     let end = Instant::now() + time;
     let sending = thread::spawn(move || {
-        // A little longer than somebody listens.
+        // Keep sending a little longer than the receiver listens.
         while Instant::now() < end + Duration::from_millis(200) {
-            // Without a reader of the device the kernel refuses some.
+            // Sending can fail while no process has the device open.
             let _ = sender.send_to(b"x", to);
             thread::sleep(Duration::from_millis(1));
         }
@@ -57,7 +57,7 @@ fn a_device_that_somebody_deletes_is_made_again() {
     let [one, two] = &lan.nodes;
     one.ip("link delete tartan-sl");
     let end = Instant::now() + Duration::from_secs(5);
-    // It takes routes as soon as it is up.
+    // Adding a route succeeds as soon as the device is recreated and up.
     while let Err(error) = one.try_ip("route add 10.2.0.0/16 dev tartan-sl") {
         assert!(Instant::now() < end, "{error}");
         thread::sleep(Duration::from_millis(5));

@@ -1,4 +1,4 @@
-//! Datagrams that are too large for the way.
+//! Tests with datagrams that exceed the path MTU.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use crate::lan::{Lan, Setup, transfer};
 fn a_transfer_goes_on_when_large_datagrams_vanish() {
     let lan = Lan::new(Family::Ipv4, &Setup::default());
     let [one, two] = &lan.nodes;
-    // The kernel cuts trains before the link, as a card without offloads needs it, and the other end drops what is larger than
-    // its MTU. No router says so.
+    // Make the kernel segment GSO batches before the link, as for a NIC without offloads. The other end then drops datagrams
+    // above its MTU, and no ICMP error is sent.
     one.ip("link set eth0 gso_max_segs 1");
     let mut is_narrow = false;
     let longest = transfer([one, two], Family::Ipv4, 64 << 20, |received| {

@@ -1,6 +1,6 @@
-//! The input of a fuzzer as a row of decisions.
+//! Reads fuzzer input as a sequence of decisions.
 
-/// What is left of the input.
+/// The unread part of the fuzzer input.
 pub(crate) struct Choices<'a>(&'a [u8]);
 
 impl<'a> Choices<'a> {
@@ -8,17 +8,17 @@ impl<'a> Choices<'a> {
         Choices(input)
     }
 
-    /// A number below a limit; 0 when the input is used up.
+    /// Returns a number below `limit`, or 0 if the input is exhausted.
     pub(crate) fn below(&mut self, limit: usize) -> usize {
         usize::from(self.next().unwrap_or(0)) % limit
     }
 
-    /// One of these; the first one when the input is used up.
+    /// Returns one element of `all`, or the first element if the input is exhausted.
     pub(crate) fn pick<'b, T>(&mut self, all: &'b [T]) -> &'b T {
         &all[self.below(all.len())]
     }
 
-    /// As many bytes as the next one says, or all that are left.
+    /// Reads a length byte, and returns that many bytes, or all remaining bytes if fewer are left.
     pub(crate) fn part(&mut self) -> &'a [u8] {
         let length = self.below(256).min(self.0.len());
         let (part, rest) = self.0.split_at(length);

@@ -1,4 +1,4 @@
-//! A speaker between two peers, in memory.
+//! An in-memory test harness: a BGP speaker with two peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -11,31 +11,32 @@ use tartan_bgp::{
 use tartan_model::{Cidr, Family};
 
 const OWN_AS: u32 = 65001;
-/// The AS of the hostile peer, unless that is of the speaker's own.
+/// The AS number of the hostile peer in eBGP sessions.
 pub(super) const PEER_AS: u32 = 65002;
 const LISTENER_AS: u32 = 65003;
 const PEER: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 2));
 const LISTENER: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 3));
-/// The most prefixes that a peer may announce. The judged messages have fewer.
+/// The prefix limit of each peer. The UPDATEs under test stay below it.
 const MAX_PREFIXES: usize = 8;
 
-/// A speaker with two peers: one may do what it wants, the other one listens. After each step this holds:
+/// A BGP speaker with two peers: a hostile peer that may send anything, and a listener that only receives. These invariants are
+/// checked after each step:
 ///
 /// - The speaker only uses connections that are open, and sends whole messages.
-/// - The routes that it has reported are those that its table selects.
-/// - What it passes on to the listener is well-formed.
-/// - No peer has more prefixes than it may.
+/// - The routes that the speaker has reported are the routes that its table selects.
+/// - The UPDATEs that the speaker sends to the listener are well-formed.
+/// - No peer exceeds its prefix limit.
 pub(super) struct Line {
     speaker: Speaker,
     now: Duration,
-    /// The open connections, each with the peer behind it.
+    /// The open connections, each with its peer's address.
     open: BTreeMap<ConnectionId, IpAddr>,
     next_id: u64,
-    /// The speaker has asked for a connection with the hostile peer.
+    /// True if the speaker has requested a connection to the hostile peer.
     is_asked: bool,
     /// The reported next hops of each prefix, with the peers that announce them.
     routes: BTreeMap<Cidr, BTreeSet<(IpAddr, IpAddr)>>,
-    /// The error codes of the NOTIFICATIONs that the hostile peer got.
+    /// The error codes of the NOTIFICATION messages sent to the hostile peer.
     pub(super) refusals: Vec<u8>,
 }
 
@@ -70,19 +71,19 @@ impl Line {
         let connection = line.connect(LISTENER, SessionInput::Accepted);
         let capabilities =
             Capabilities { families: Family::ALL.into(), asn: Some(LISTENER_AS), ..Capabilities::default() };
-        // Without a hold time it need not say anything more.
+        // With a hold time of 0, the listener does not need to send keepalives.
         let router_id = Ipv4Addr::new(3, 3, 3, 3);
         let open = Open { asn: LISTENER_AS, hold_time: 0, router_id, capabilities };
         line.handle(LISTENER, SessionInput::Received(connection, &greeting(&open)));
         line
     }
 
-    /// The hostile peer connects.
+    /// Opens a connection from the hostile peer to the speaker.
     pub(super) fn accept(&mut self) -> ConnectionId {
         self.connect(PEER, SessionInput::Accepted)
     }
 
-    /// It takes the speaker's call, or does not, if there is one.
+    /// Makes the hostile peer accept or refuse the speaker's pending connection attempt, if there is one.
     pub(super) fn answer(&mut self, is_taken: bool) {
         if std::mem::take(&mut self.is_asked) {
             if is_taken {
@@ -93,7 +94,7 @@ impl Line {
         }
     }
 
-    /// It begins a session as it should.
+    /// Sends a valid OPEN and KEEPALIVE from the hostile peer.
     pub(super) fn greet(&mut self, connection: ConnectionId, how: &Decoding) {
         let families = Family::ALL.map(|family| (family, true)).into();
         let capabilities = Capabilities {
@@ -118,7 +119,7 @@ impl Line {
         self.handle(PEER, SessionInput::Closed(connection));
     }
 
-    /// One of the open connections with the hostile peer.
+    /// Returns one of the open connections to the hostile peer, selected by `number` modulo their count.
     pub(super) fn connection(&self, number: usize) -> Option<ConnectionId> {
         let all = self.open.iter().filter(|(_, peer)| **peer == PEER).map(|(id, _)| *id);
         let all: Vec<ConnectionId> = all.collect();
@@ -129,16 +130,16 @@ impl Line {
         self.now += Duration::from_secs(seconds as u64);
         self.speaker.tick(self.now);
         let deadline = self.speaker.deadline();
-        assert!(deadline.is_none_or(|at| at > self.now), "{deadline:?} is over at {:?}", self.now);
+        assert!(deadline.is_none_or(|at| at > self.now), "deadline {deadline:?} has already passed at {:?}", self.now);
         self.check();
     }
 
-    /// The paths that the hostile peer has announced.
+    /// Returns the paths that the hostile peer has announced.
     pub(super) fn paths(&self) -> impl Iterator<Item = PathReport> {
         self.speaker.table().report(None).filter(|path| path.peer == PEER)
     }
 
-    /// Makes a connection, and tells the speaker by this input.
+    /// Opens a connection to `peer`, and notifies the speaker with `input`.
     fn connect(&mut self, peer: IpAddr, input: fn(ConnectionId) -> SessionInput<'static>) -> ConnectionId {
         self.next_id += 1;
         let connection = ConnectionId(self.next_id);
@@ -152,12 +153,12 @@ impl Line {
         self.check();
     }
 
-    /// Takes in what the speaker asks for and reports, and asserts what always holds.
+    /// Processes the speaker's outputs, and asserts the invariants.
     fn check(&mut self) {
         for output in self.speaker.take_outputs() {
             match output {
                 Output::Connect(peer) => {
-                    assert_eq!(peer, PEER, "the listener calls by itself");
+                    assert_eq!(peer, PEER, "the speaker must not connect to the passive listener");
                     self.is_asked = true;
                 }
                 Output::Send(connection, bytes) => {
@@ -198,7 +199,7 @@ impl Line {
     }
 }
 
-/// The number of the hostile peer's AS.
+/// Returns the hostile peer's AS number.
 fn asn(how: &Decoding) -> u32 {
     if how.is_internal { OWN_AS } else { PEER_AS }
 }

@@ -1,5 +1,5 @@
-//! What RFC 7606 asks for, as data that follows its text section by section. Where the text leaves a choice, there is no
-//! entry.
+//! The error handling that RFC 7606 requires, as tables that follow its sections. Cases in which the RFC allows a choice are
+//! omitted.
 
 use std::net::Ipv4Addr;
 
@@ -7,37 +7,38 @@ use tartan_bgp::{Attributes, Community, LargeCommunity, Origin};
 
 use Action::{Discard, Reset, Withdraw};
 
-/// What is done about an UPDATE, the strongest last (section 2).
+/// How a speaker handles an UPDATE, ordered from weakest to strongest action (RFC 7606, section 2).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Action {
-    /// It counts as it is.
+    /// The UPDATE is accepted unchanged.
     #[default]
     Take,
-    /// It counts without the attribute.
+    /// The UPDATE is accepted without the malformed attribute ("attribute discard").
     Discard,
-    /// All its routes are withdrawn.
+    /// All routes in the UPDATE are withdrawn ("treat-as-withdraw").
     Withdraw,
-    /// The session ends.
+    /// The session is reset.
     Reset,
 }
 
-/// Whether a route has a certain attribute.
+/// A predicate that returns true if a route has a particular attribute.
 pub(super) type HasIt = fn(&Attributes) -> bool;
 
-/// An attribute, and what its errors cost.
+/// A path attribute with valid and malformed values, and the required action for each kind of error.
 pub(super) struct Attribute {
     pub(super) code: u8,
     pub(super) flags: u8,
-    /// A value that is well-formed.
+    /// A well-formed value.
     pub(super) right: &'static [u8],
-    /// Values that are malformed.
+    /// Malformed values.
     pub(super) wrong: &'static [&'static [u8]],
     pub(super) if_wrong: Action,
-    /// For other values of the flags Optional and Transitive: section 3 (c), and (f) for two attributes.
+    /// The required action if the Optional or Transitive flag is wrong (RFC 7606, section 3 (c), and 3 (f) for two attributes).
+    /// None if it is unspecified.
     pub(super) if_misflagged: Option<Action>,
-    /// External peers have no say in it: theirs is discarded, whatever it has.
+    /// True if the attribute is valid only in iBGP. From an external peer it is discarded, whatever its value.
     pub(super) is_internal: bool,
-    /// Whether a route has the well-formed value; None for attributes that do not outlive the decoder.
+    /// Checks that a route has the well-formed value. None for attributes that the decoder does not keep.
     pub(super) is_on: Option<HasIt>,
 }
 
@@ -45,7 +46,7 @@ const WELL_KNOWN: u8 = 0x40;
 const OPTIONAL: u8 = 0x80;
 const TRANSITIVE: u8 = 0xc0;
 
-/// An attribute whose errors cost the routes, as most do.
+/// Defaults for an attribute. For most attributes, an error causes treat-as-withdraw.
 const USUAL: Attribute = Attribute {
     code: 0,
     flags: WELL_KNOWN,
@@ -57,7 +58,7 @@ const USUAL: Attribute = Attribute {
     is_on: None,
 };
 
-/// Those that are the same on all sessions.
+/// The attributes whose encoding does not depend on the size of AS numbers.
 pub(super) static ATTRIBUTES: [Attribute; 12] = [
     // 7.1: ORIGIN.
     Attribute {
@@ -156,9 +157,10 @@ pub(super) static ATTRIBUTES: [Attribute; 12] = [
     },
 ];
 
-/// Those with AS numbers, where both sides write them in four bytes.
+/// The attributes that contain AS numbers, for sessions with four-byte AS numbers.
 pub(super) static FOUR_BYTES: [Attribute; 4] = [
-    // 7.2: AS_PATH with another type of segment, cut off, with a rest, with an empty segment. RFC 7607: with AS 0.
+    // 7.2: AS_PATH with an unknown segment type, a truncated segment, a trailing byte, or an empty segment. RFC 7607: with AS
+    // 0.
     Attribute {
         wrong: &[
             &[9, 1, 0, 0, 0, 7],
@@ -172,19 +174,19 @@ pub(super) static FOUR_BYTES: [Attribute; 4] = [
     },
     // 7.7: AGGREGATOR.
     Attribute { right: &[0, 0, 0, 7, 4, 4, 4, 4], wrong: &[&[], &[0, 7, 4, 4, 4, 4]], ..AGGREGATOR },
-    // RFC 6793, section 6: AS4_PATH and AS4_AGGREGATOR are discarded, whatever they have.
+    // RFC 6793, section 6: AS4_PATH and AS4_AGGREGATOR are discarded, whatever their value.
     Attribute { code: 17, right: &[2, 1, 0, 0, 0, 8], wrong: &[&[], &[2], &[2, 1, 0, 8]], ..AS4 },
     Attribute { code: 18, right: &[0, 0, 0, 8, 4, 4, 4, 4], wrong: &[&[], &[0, 8, 4, 4, 4, 4]], ..AS4 },
 ];
 
-/// Those with AS numbers, where the peer writes them in two bytes.
+/// The attributes that contain AS numbers, for sessions with two-byte AS numbers.
 pub(super) static TWO_BYTES: [Attribute; 4] = [
     Attribute {
         wrong: &[&[9, 1, 0, 7], &[2, 2, 0, 7], &[2, 1, 0, 7, 2], &[2, 0], &[2, 1, 0, 0]],
         right: &[2, 2, 0xfd, 0xea, 0, 7],
         ..AS_PATH
     },
-    // AS_TRANS, so that AS4_PATH counts (RFC 6793, section 4.2.3).
+    // The AGGREGATOR's AS is AS_TRANS, because AS4_PATH would be ignored otherwise (RFC 6793, section 4.2.3).
     Attribute { right: &[0x5b, 0xa0, 4, 4, 4, 4], wrong: &[&[], &[0, 0, 0, 7, 4, 4, 4, 4]], ..AGGREGATOR },
     Attribute { code: 17, right: &[2, 1, 0, 0, 0, 7], wrong: &[&[2], &[2, 0], &[9, 1, 0, 0, 0, 8]], ..AS4 },
     Attribute { code: 18, right: &[0, 0, 0, 7, 4, 4, 4, 4], wrong: &[&[], &[0, 7, 4, 4, 4, 4]], ..AS4 },
@@ -193,41 +195,41 @@ pub(super) static TWO_BYTES: [Attribute; 4] = [
 const AS_PATH: Attribute = Attribute { code: 2, is_on: Some(|it| it.asns().eq([65002, 7])), ..USUAL };
 const AGGREGATOR: Attribute =
     Attribute { code: 7, flags: TRANSITIVE, if_wrong: Discard, if_misflagged: Some(Discard), ..USUAL };
-/// RFC 6793 does not say what other flags cost.
+/// Defaults for AS4_PATH and AS4_AGGREGATOR. RFC 6793 does not specify how to handle wrong flags on them.
 const AS4: Attribute = Attribute { flags: TRANSITIVE, if_wrong: Discard, if_misflagged: None, ..USUAL };
 
-/// Where an error is that does not belong to one of those attributes.
+/// An error in an UPDATE that is not covered by the attribute tables above.
 pub(super) enum Fault {
-    /// These bytes follow the last attribute.
+    /// These bytes are appended after the last attribute.
     Attributes(&'static [u8]),
-    /// These bytes follow the withdrawn prefixes.
+    /// These bytes are appended to the withdrawn prefixes.
     Withdrawn(&'static [u8]),
-    /// These bytes follow the announced prefixes.
+    /// These bytes are appended to the announced prefixes.
     Announced(&'static [u8]),
-    /// The withdrawn prefixes are said to take more bytes than the message has.
+    /// The Withdrawn Routes Length field exceeds the length of the message.
     WithdrawnLength,
-    /// The attributes are.
+    /// The Total Path Attribute Length field exceeds the length of the message.
     AttributesLength,
 }
 
-/// Errors of a message.
+/// Message-level errors, each with the action that RFC 7606 requires.
 pub(super) static FAULTS: [(Fault, Action); 25] = [
-    // 3 (b).
+    // 3 (b): length fields that exceed the message.
     (Fault::WithdrawnLength, Reset),
     (Fault::AttributesLength, Reset),
     // 3 (g): MP_REACH_NLRI or MP_UNREACH_NLRI twice.
     (Fault::Attributes(&[0x80, 14, 5, 0, 25, 65, 0, 0, 0x80, 14, 5, 0, 25, 65, 0, 0]), Reset),
     (Fault::Attributes(&[0x80, 15, 3, 0, 1, 1, 0x80, 15, 3, 0, 2, 1]), Reset),
-    // 4: an attribute that runs past the end, or has fewer than three bytes, or four if it is long.
+    // 4: an attribute that runs past the end, or whose header is shorter than three bytes (four with Extended Length).
     (Fault::Attributes(&[0xc0, 99, 200, 1, 2]), Withdraw),
     (Fault::Attributes(&[0xd0, 99, 1, 0, 1, 2]), Withdraw),
     (Fault::Attributes(&[0xc0, 99, 1, 1, 0x40]), Withdraw),
     (Fault::Attributes(&[0xc0, 99, 1, 1, 0x40, 1]), Withdraw),
     (Fault::Attributes(&[0xc0, 99, 1, 1, 0x50, 1, 0]), Withdraw),
-    // 3 (j): the same, and there are routes in it.
+    // 3 (j): an attribute that runs past the end and contains routes (MP_REACH_NLRI or MP_UNREACH_NLRI).
     (Fault::Attributes(&[0x80, 14, 200, 0, 2, 1]), Reset),
     (Fault::Attributes(&[0x80, 15, 200, 0, 2, 1]), Reset),
-    // 5.3: prefixes that are too long, or cut off.
+    // 5.3: prefixes that are too long or truncated.
     (Fault::Withdrawn(&[33, 10, 9, 9, 9, 9]), Reset),
     (Fault::Withdrawn(&[24, 10, 9]), Reset),
     (Fault::Announced(&[33, 10, 9, 9, 9, 9]), Reset),
@@ -235,14 +237,14 @@ pub(super) static FAULTS: [(Fault, Action); 25] = [
     (Fault::Attributes(&[0x80, 15, 8, 0, 1, 1, 33, 10, 9, 9, 9]), Reset),
     (Fault::Attributes(&[0x80, 15, 5, 0, 2, 1, 129, 0xfd]), Reset),
     (Fault::Attributes(&[0x80, 15, 5, 0, 2, 1, 64, 0xfd]), Reset),
-    // 5.3: other flags than they have, or too short.
+    // 5.3: MP_REACH_NLRI or MP_UNREACH_NLRI with wrong flags, or too short.
     (Fault::Attributes(&[0xc0, 14, 11, 0, 1, 1, 4, 10, 9, 0, 2, 0, 8, 10]), Reset),
     (Fault::Attributes(&[0x40, 15, 5, 0, 1, 1, 8, 10]), Reset),
     (Fault::Attributes(&[0x80, 14, 4, 0, 1, 1, 0]), Reset),
     (Fault::Attributes(&[0x80, 15, 2, 0, 1]), Reset),
-    // 7.11: next hops of another length than expected.
+    // 7.11: next hops with an unexpected length.
     (Fault::Attributes(&[0x80, 14, 12, 0, 1, 1, 5, 10, 9, 0, 2, 0, 0, 8, 10]), Reset),
     (Fault::Attributes(&[0x80, 14, 11, 0, 2, 1, 4, 10, 9, 0, 2, 0, 8, 0xfd]), Reset),
-    // RFC 4271, section 6.3, which stays: everybody has to know such an attribute, and it is unknown.
+    // RFC 4271, section 6.3, which RFC 7606 does not change: an unrecognized well-known attribute.
     (Fault::Attributes(&[0x40, 99, 1, 1]), Reset),
 ];

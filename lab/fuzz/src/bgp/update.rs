@@ -1,4 +1,4 @@
-//! UPDATE messages with known errors.
+//! Builds UPDATE messages with known errors.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use tartan_model::Cidr;
 use super::choices::Choices;
 use super::rfc7606::{ATTRIBUTES, Action, Attribute, FAULTS, FOUR_BYTES, Fault, HasIt, TWO_BYTES};
 
-/// A prefix in a field of the message, or in the value of an attribute.
+/// A prefix, and the bytes that encode it in a message field or an attribute value.
 struct Route {
     prefix: &'static str,
     bytes: &'static [u8],
@@ -21,7 +21,8 @@ const UNREACHED: [Route; 2] = [
     Route { prefix: "fd01::/16", bytes: &[0, 2, 1, 16, 0xfd, 1] },
     Route { prefix: "10.3.0.0/16", bytes: &[0, 1, 1, 16, 10, 3] },
 ];
-/// Values of MP_REACH_NLRI: with one next hop or two, with one of IPv4, and with one of the other family (RFC 8950).
+/// Values of MP_REACH_NLRI: IPv6 with one next hop, IPv6 with two, IPv4 with an IPv4 next hop, and IPv4 with an IPv6 next hop
+/// (RFC 8950).
 const REACHED: [Route; 4] = [
     Route {
         prefix: "fd02::/16",
@@ -52,31 +53,31 @@ const OPTIONAL: u8 = 0x80;
 const TRANSITIVE: u8 = 0x40;
 const EXTENDED: u8 = 0x10;
 
-/// A message, and what RFC 7606 asks for.
+/// A test case: an UPDATE message, and the outcome that RFC 7606 requires.
 #[derive(Debug, Default)]
 pub(super) struct Case {
-    /// What stands behind the header.
+    /// The message without its BGP header.
     pub(super) body: Vec<u8>,
     pub(super) action: Action,
     pub(super) withdrawn: Vec<Cidr>,
     pub(super) announced: Vec<Cidr>,
-    /// Attributes by their codes, with how to see whether a route has them, and whether the announced ones should.
+    /// The attributes to check: each one's code, a predicate that detects it, and whether the announced routes must have it.
     pub(super) judged: Vec<(u8, HasIt, bool)>,
 }
 
-/// What is done to an attribute.
+/// How an attribute appears in the generated message.
 #[derive(Clone, Copy)]
 enum Fate {
     Absent,
     Right,
     Wrong(&'static [u8]),
-    /// These flags are changed.
+    /// These flag bits are inverted.
     Misflagged(u8),
-    /// It is there twice: first as it should be, then with this value.
+    /// The attribute appears twice: first well-formed, then with this value.
     Twice(&'static [u8]),
 }
 
-/// Every prefix that can occur.
+/// Returns every prefix that the test messages can contain.
 pub(super) fn prefixes() -> impl Iterator<Item = Cidr> {
     [&WITHDRAWN, &ANNOUNCED].into_iter().chain(&UNREACHED).chain(&REACHED).map(Route::cidr)
 }
@@ -105,13 +106,13 @@ impl Case {
             let number = choices.below(REACHED.len());
             attributes.push(encode(OPTIONAL, MP_REACH, REACHED[number].bytes));
             case.announced.push(REACHED[number].cidr());
-            // Section 7.11: the next hop has not the expected length.
+            // Section 7.11: the next hop has an unexpected length.
             if number == BY_OTHER_FAMILY && !how.ipv4_by_ipv6 {
                 case.action = Action::Reset;
             }
         }
         case.add_attributes(&mut attributes, is_there(1), choices, how);
-        // Receivers have to take them in any order (section 5.1).
+        // Rotate the attributes, because receivers must accept them in any order (section 5.1).
         let first = choices.below(attributes.len().max(1));
         attributes.rotate_left(first);
         let fault = FAULTS.get(choices.below(3 * FAULTS.len()).wrapping_sub(1));
@@ -124,7 +125,8 @@ impl Case {
                 Fault::WithdrawnLength | Fault::AttributesLength => {}
             }
         }
-        // Section 5.2: without announced routes, it is not certain that those it was about were found.
+        // Section 5.2: if no announced routes were found, the receiver cannot be sure that it parsed the message correctly, and
+        // must reset the session.
         if case.action == Action::Withdraw && case.announced.is_empty() {
             case.action = Action::Reset;
         }
@@ -142,7 +144,7 @@ impl Case {
         case
     }
 
-    /// Adds the attributes that announced routes must have, and others, of which up to two are broken.
+    /// Adds the mandatory attributes and a selection of optional ones. Up to two attributes are made faulty.
     fn add_attributes(
         &mut self,
         attributes: &mut Vec<Vec<u8>>,
@@ -161,7 +163,7 @@ impl Case {
         for (number, attribute) in all.into_iter().enumerate() {
             let is_mandatory = match attribute.code {
                 ORIGIN | AS_PATH => true,
-                // Beside MP_REACH_NLRI alone it is ignored (RFC 4760, section 3), well-formed or not.
+                // If all routes are in MP_REACH_NLRI, NEXT_HOP is ignored even when it is malformed (RFC 4760, section 3).
                 NEXT_HOP if !needs_next_hop => continue,
                 NEXT_HOP => true,
                 // RFC 4271, section 5.1.5.
@@ -186,17 +188,17 @@ impl Case {
         let &Attribute { code, flags, right, .. } = attribute;
         let is_ignored = attribute.is_internal && !how.is_internal;
         let (bytes, action) = match fate {
-            // Section 3 (d) is about messages that announce routes.
+            // Section 3 (d), on missing mandatory attributes, applies only to messages that announce routes.
             Fate::Absent if is_mandatory && !self.announced.is_empty() => (Vec::new(), Action::Withdraw),
             Fate::Absent => (Vec::new(), Action::Take),
             Fate::Right => (encode(flags, code, right), Action::Take),
-            // Section 3 (g).
+            // Section 3 (g): all occurrences of an attribute after the first are discarded.
             Fate::Twice(other) => {
                 ([encode(flags, code, right), encode(flags, code, other)].concat(), Action::Take)
             }
             Fate::Wrong(value) if is_ignored => (encode(flags, code, value), Action::Discard),
             Fate::Wrong(value) => (encode(flags, code, value), attribute.if_wrong),
-            // Of an ignored attribute's flags sections 3 (c) and 7 say different things.
+            // Keep the flags of an ignored attribute valid, because sections 3 (c) and 7 disagree about that case.
             Fate::Misflagged(change) => match attribute.if_misflagged.filter(|_| !is_ignored) {
                 Some(action) => (encode(flags ^ change, code, right), action),
                 None => (encode(flags, code, right), Action::Take),
@@ -228,7 +230,7 @@ impl Route {
     }
 }
 
-/// Writes an attribute. Some have the long form of their length, which any may have (RFC 4271, section 4.3).
+/// Encodes an attribute. Some codes use the Extended Length form, which any attribute may use (RFC 4271, section 4.3).
 fn encode(flags: u8, code: u8, value: &[u8]) -> Vec<u8> {
     let length = u8::try_from(value.len()).unwrap();
     let is_long = code.is_multiple_of(3);

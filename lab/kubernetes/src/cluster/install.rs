@@ -1,4 +1,4 @@
-//! Tartan as people install it: the image that the project builds, and the manifest that `tartan` prints.
+//! Installs Tartan as users do: with the project's container image and the manifest that `tartan manifest` prints.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -18,19 +18,19 @@ use crate::node::Node;
 
 /// The namespace that agents run in.
 pub const NAMESPACE: &str = "tartan-system";
-/// Names the archive with the image, if it is not the one beside the programs.
+/// Environment variable with the path of the image archive. By default, the archive is found in `image/` next to the programs.
 const IMAGE_VARIABLE: &str = "TARTAN_IMAGE";
-/// How long objects may be refused whose kind was just defined, and how long is waited before they are tried again.
+/// How long to retry objects whose CRD was just created. `PAUSE` is the delay between attempts.
 const DEFINE: Duration = Duration::from_secs(20);
 const PAUSE: Duration = Duration::from_millis(250);
 /// How long the installer's Job may take after the agents are ready.
 const INSTALL: Duration = Duration::from_secs(90);
 
 impl Cluster {
-    /// Installs Tartan, and waits until pods can run. The flags are those of `tartan manifest`.
+    /// Installs Tartan, and waits until pods can run. `flags` are passed to `tartan manifest`.
     ///
     /// # Errors
-    /// [`Usage`] when the image is not built; when an object is refused, or a node does not get ready.
+    /// Fails with [`Usage`] if the image is not built, and otherwise if an object is rejected or a node does not become ready.
     pub fn install(&self, flags: &[&str]) -> Result<()> {
         let manifest = self.manifest(flags)?;
         self.load_image(&manifest)?;
@@ -38,24 +38,25 @@ impl Cluster {
         self.wait_for_network().with_context(|| {
             let list = |kind: &str| self.kubectl(&["get", kind, "--all-namespaces", "--output=wide"]);
             let lists = ["pods", "events"].map(|kind| list(kind).unwrap_or_default());
-            format!("the nodes do not get ready:\n{}", lists.join("\n"))
+            format!("the nodes did not become ready:\n{}", lists.join("\n"))
         })
     }
 
-    /// The manifest for these flags, as `tartan manifest` prints it. It has the admission policy, as the guide advises.
+    /// Returns the output of `tartan manifest` for these flags. The admission policy is enabled, as the guide advises.
     ///
     /// # Errors
-    /// What `tartan` says.
+    /// Fails with `tartan`'s stderr if the command fails.
     pub fn manifest(&self, flags: &[&str]) -> Result<String> {
         run(Command::new(crate::programs()?.join("tartan"))
             .args(["manifest", "--set=admissionPolicy=true"])
             .args(flags))
     }
 
-    /// Applies objects. Those of a kind that is defined beside them may be accepted a moment later.
+    /// Applies objects with `kubectl`. Retries while their kind is unknown, because a CRD in the same manifest takes a moment
+    /// to be served.
     ///
     /// # Errors
-    /// What `kubectl` says of an object that is refused.
+    /// Fails with `kubectl`'s message if an object is rejected.
     pub fn apply(&self, objects: &str) -> Result<()> {
         let deadline = Instant::now() + DEFINE;
         loop {
@@ -70,10 +71,10 @@ impl Cluster {
         }
     }
 
-    /// Waits until every agent serves and every node takes pods.
+    /// Waits until all agents and nodes are ready, and the installer has finished.
     ///
     /// # Errors
-    /// When they do not in time.
+    /// Fails on timeout.
     pub fn wait_for_network(&self) -> Result<()> {
         let sets = self.kubectl(&["get", "daemonsets", "--namespace", NAMESPACE, "--output=name"])?;
         for agents in sets.lines() {
@@ -86,13 +87,13 @@ impl Cluster {
             .kubectl(&["get", "jobs", "--namespace", NAMESPACE, "--output=name"])?
             .contains("installer-")
         {
-            anyhow::ensure!(Instant::now() < deadline, "the installer does not finish");
+            anyhow::ensure!(Instant::now() < deadline, "the installer did not finish in time");
             sleep(PAUSE);
         }
         Ok(())
     }
 
-    /// Gives the nodes Tartan's image, under the name that a manifest has for it.
+    /// Loads Tartan's image on all nodes, and tags it with the image names used in `manifest`.
     ///
     /// # Errors
     /// Fails with [`Usage`] if the image is not built.
@@ -116,7 +117,7 @@ fn load(node: &Node, archive: &Path, wanted: &BTreeSet<String>) -> Result<()> {
     wanted.difference(&after).try_for_each(|name| node.tag(imported, name))
 }
 
-/// The image that was built last.
+/// Returns the path of the image archive: `$TARTAN_IMAGE`, or else the most recently built one.
 fn archive() -> Result<PathBuf> {
     if let Some(archive) = std::env::var_os(IMAGE_VARIABLE) {
         return Ok(archive.into());
@@ -134,7 +135,7 @@ fn archive() -> Result<PathBuf> {
     })
 }
 
-/// The image that a line of a manifest names, as runtimes call it in full.
+/// Returns the fully qualified image name from an `image:` line of a manifest, or None for any other line.
 fn image_in(line: &str) -> Option<String> {
     let name = line.trim_start_matches([' ', '-']).strip_prefix("image:")?.trim().trim_matches(['"', '\'']);
     let registry = name.split_once('/').map(|(first, _)| first);

@@ -1,4 +1,4 @@
-//! Pods that run, as tests speak from them and to them.
+//! Access to running pods, so that tests can send traffic from and to them.
 
 use std::net::IpAddr;
 use std::os::fd::AsFd;
@@ -13,24 +13,24 @@ use tartan_netlab::respond::Responder;
 
 use super::Cluster;
 
-/// A pod with a network namespace of its own.
+/// A running pod that has its own network namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RunningPod {
-    /// Its namespace and name.
+    /// The pod's namespace and name.
     pub name: PodName,
-    /// Its node.
+    /// The name of the pod's node.
     pub node: String,
-    /// Its addresses, as the runtime got them from the plugin.
+    /// The pod's addresses, as the CNI plugin returned them to the runtime.
     pub addresses: Vec<IpAddr>,
-    /// Its network namespace, as a file.
+    /// The path of the pod's network namespace.
     pub netns: PathBuf,
 }
 
 impl Cluster {
-    /// The pods of a namespace that run now, by their names. Those on their node's network are left out.
+    /// Returns the running pods of a namespace, sorted by name. Pods on the host network are omitted.
     ///
     /// # Errors
-    /// When a runtime does not answer, or a pod ends meanwhile.
+    /// Fails if a container runtime does not respond, or if a pod exits during the call.
     pub fn running(&self, namespace: &str) -> Result<Vec<RunningPod>> {
         let mut pods = Vec::new();
         for node in self.nodes() {
@@ -54,10 +54,11 @@ impl Cluster {
 }
 
 impl RunningPod {
-    /// Has the pod answer on TCP and UDP ports 80 and 81 with its name, as pods of `tartan lab` do, until this process ends.
+    /// Starts a responder in the pod that answers with the pod's name on TCP and UDP ports 80 and 81, like the pods of `tartan
+    /// lab`. It runs until this process exits.
     ///
     /// # Errors
-    /// When a port is taken.
+    /// Fails if a port is in use.
     pub fn answer(&self) -> Result<()> {
         let netns = netns::open(&self.netns)?;
         let responder = netns::run_in(netns.as_fd(), || Responder::bind(self.name.clone()))??;
@@ -65,10 +66,10 @@ impl RunningPod {
         Ok(())
     }
 
-    /// The pod as a place that a matrix asks from and to.
+    /// Returns the pod as a source and destination for a connectivity matrix.
     ///
     /// # Errors
-    /// When it has ended.
+    /// Fails if the pod has exited.
     pub fn subject(&self) -> Result<Subject> {
         let netns = netns::open(&self.netns)?;
         Ok(Subject { name: self.name.clone(), netns, addresses: self.addresses.clone() })

@@ -1,21 +1,21 @@
-//! The few messages that we use, with the field numbers of `pkg/apis/runtime/v1/api.proto`. They are written by hand, so that a
-//! build needs no protobuf compiler. Fields that we do not use are left out, which protobuf allows.
+//! The CRI messages that the lab uses, with the field numbers from `pkg/apis/runtime/v1/api.proto`. They are written by hand,
+//! so that the build needs no protobuf compiler. Unused fields are omitted, which protobuf allows.
 
 use std::collections::BTreeMap;
 
 use prost::Message;
 
-/// `NamespaceMode`.
+/// Values of the `NamespaceMode` enum.
 pub(super) const POD: i32 = 0;
 pub(super) const CONTAINER: i32 = 1;
-/// `PodSandboxState`.
+/// The `SANDBOX_READY` value of the `PodSandboxState` enum.
 pub(super) const READY: i32 = 0;
 
-/// Requests without fields that we use, and answers without any.
+/// Stands for any request or response of which no field is used.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(super) struct Empty {}
 
-/// `StopPodSandboxRequest`, `RemovePodSandboxRequest` and `RunPodSandboxResponse`.
+/// A message with only a sandbox ID: `StopPodSandboxRequest`, `RemovePodSandboxRequest` or `RunPodSandboxResponse`.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct SandboxId {
     #[prost(string, tag = "1")]
@@ -62,7 +62,7 @@ pub(super) struct DnsConfig {
     pub(super) servers: Vec<String>,
 }
 
-/// Its protocol is TCP, which is 0.
+/// A TCP port mapping. The protocol field is omitted, because its default value 0 means TCP.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(super) struct PortMapping {
     #[prost(int32, tag = "2")]

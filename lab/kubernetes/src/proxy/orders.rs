@@ -1,4 +1,4 @@
-//! What the proxy was told, shared by all of its connections.
+//! The proxy's control socket, and the state that all of its connections share.
 
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -11,15 +11,15 @@ use tokio::sync::watch;
 
 use super::{Faults, Order, Seen};
 
-/// The most requests that are remembered between two orders.
+/// Maximum number of requests recorded between two commands.
 const MAX_SEEN: usize = 100_000;
 
-/// What holds now, and what came.
+/// The proxy's shared state: the current faults, and the requests received since the last command.
 pub(super) struct Orders {
     faults: Mutex<Faults>,
     seen: Mutex<Vec<Seen>>,
     start: Instant,
-    /// Changes when running requests are to end.
+    /// Incremented to make all open connections close.
     hang_up: watch::Sender<u64>,
 }
 
@@ -33,7 +33,7 @@ impl Orders {
         }
     }
 
-    /// What becomes of a request for this path, which is noted.
+    /// Records a request, and returns the faults that apply to its path.
     pub(super) fn receive(&self, method: &str, path: &str) -> Faults {
         let mut seen = lock(&self.seen);
         if seen.len() < MAX_SEEN {
@@ -47,19 +47,19 @@ impl Orders {
         lock(&self.faults).is_away
     }
 
-    /// Tells a connection when it is to end.
+    /// Returns a receiver that notifies a connection when it must close.
     pub(super) fn hang_up(&self) -> watch::Receiver<u64> {
         self.hang_up.subscribe()
     }
 
-    /// Takes orders at a socket, one after the other.
+    /// Serves the control socket, one command at a time.
     pub(super) async fn take(&self, socket: &Path) -> Result<()> {
         let listener =
             UnixListener::bind(socket).with_context(|| format!("cannot listen on {}", socket.display()))?;
         loop {
             let (stream, _) = listener.accept().await?;
             if let Err(error) = self.take_one(stream).await {
-                eprintln!("an order was not taken: {error:#}");
+                eprintln!("cannot handle a control command: {error:#}");
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Ending processes that need not be our children, without ever hitting one that is not of the lab.
+//! Terminates a lab's processes, which need not be children of this one. Processes outside the lab are never signaled.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -11,13 +11,13 @@ use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 use tartan_kernel::netns::{self, NetnsId};
 
-/// How often a process that is to end is looked at.
+/// Interval between checks in [`wait_until`].
 const LOOK: Duration = Duration::from_millis(5);
-/// How long a process may take to vanish after SIGKILL.
+/// Maximum time for a process to exit after SIGKILL.
 const AFTER_KILL: Duration = Duration::from_secs(5);
 
-/// Ends every process in these namespaces but this one: asks first, and kills what is left after `patience`. Gives
-/// those that are still there.
+/// Terminates all other processes in these namespaces: sends SIGTERM, then SIGKILL after the timeout `patience`. Returns the
+/// processes that are still running.
 pub(crate) fn end_all(namespaces: &[NetnsId], patience: Duration) -> Vec<Pid> {
     signal_all(namespaces, Signal::SIGTERM);
     if wait_until_empty(namespaces, patience).is_empty() {
@@ -25,7 +25,7 @@ pub(crate) fn end_all(namespaces: &[NetnsId], patience: Duration) -> Vec<Pid> {
     }
     let deadline = Instant::now() + AFTER_KILL;
     loop {
-        // Again each time: a process may have been starting another.
+        // Repeat the signal in each round, because a process may have just forked.
         signal_all(namespaces, Signal::SIGKILL);
         let left = wait_until_empty(namespaces, Duration::from_millis(100));
         if left.is_empty() || Instant::now() > deadline {
@@ -34,13 +34,14 @@ pub(crate) fn end_all(namespaces: &[NetnsId], patience: Duration) -> Vec<Pid> {
     }
 }
 
-/// Ends one process if it is in this namespace; false if it is still there.
+/// Terminates a process if it is in `namespace`: sends the signal `first`, then SIGKILL after the timeout `patience`. Returns
+/// false if the process is still running.
 pub fn end(pid: Pid, namespace: NetnsId, first: Signal, patience: Duration) -> bool {
     for (signal, patience) in [(first, patience), (Signal::SIGKILL, AFTER_KILL)] {
         if !is_in(pid, namespace) {
             break;
         }
-        // It may have ended since we looked.
+        // The process may have exited since the check.
         kill(pid, signal).ok();
         wait_until(patience, || has_ended(pid, namespace));
     }
@@ -49,26 +50,27 @@ pub fn end(pid: Pid, namespace: NetnsId, first: Signal, patience: Duration) -> b
     has_ended
 }
 
-/// Whether nothing of a process of this namespace is left that could hold a lock or a socket: a thread gives up its
-/// namespace before its files are closed (`do_exit`, kernel/exit.c).
+/// Returns true if the process has exited completely, so that it holds no lock or socket. Checking the namespace is not enough:
+/// an exiting thread leaves its namespace before its files are closed (`do_exit`, kernel/exit.c). A PID in another namespace
+/// has been reused, and counts as exited.
 fn has_ended(pid: Pid, namespace: NetnsId) -> bool {
     let is_another = |thread: &Path| namespace_of(thread).is_some_and(|other| other != namespace);
     threads(pid).all(|thread| is_over(&thread) || is_another(&thread))
 }
 
-/// Whether a thread does nothing any more: the letter behind its name is Z or X, or it is gone (proc_pid_stat(5)).
+/// Returns true if a thread has exited: its state is Z (zombie) or X (dead), or its `stat` file is gone (proc_pid_stat(5)).
 fn is_over(thread: &Path) -> bool {
     let Ok(stat) = fs::read_to_string(thread.join("stat")) else { return true };
     stat.rsplit_once(") ").is_none_or(|(_, rest)| rest.starts_with(['Z', 'X']))
 }
 
-/// Whether this process is alive and in this namespace: a number that was used again is in another. Its first thread may
-/// end before the others, which hold its files until they have ended too.
+/// Returns true if the process is alive and in `namespace`. The namespace check guards against reused PIDs. All threads are
+/// checked, because the main thread may exit first while the others keep the files open.
 pub fn is_in(pid: Pid, namespace: NetnsId) -> bool {
     threads(pid).any(|thread| namespace_of(&thread) == Some(namespace))
 }
 
-/// The folders of a process's threads.
+/// Returns the `/proc` directories of a process's threads.
 fn threads(pid: Pid) -> impl Iterator<Item = PathBuf> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     threads.map(|thread| thread.path())
@@ -79,7 +81,7 @@ fn namespace_of(thread: &Path) -> Option<NetnsId> {
     Some((file.dev(), file.ino()))
 }
 
-/// Looks until the condition holds or the time is over; says whether it holds.
+/// Polls until the condition holds or the timeout expires. Returns true if the condition holds.
 pub fn wait_until(patience: Duration, mut holds: impl FnMut() -> bool) -> bool {
     let deadline = Instant::now() + patience;
     loop {
@@ -95,7 +97,7 @@ pub fn wait_until(patience: Duration, mut holds: impl FnMut() -> bool) -> bool {
 
 fn signal_all(namespaces: &[NetnsId], signal: Signal) {
     for pid in others_in(namespaces) {
-        // It may have ended since we looked.
+        // The process may have exited since it was listed.
         kill(pid, signal).ok();
     }
 }
@@ -114,7 +116,7 @@ fn others_in(namespaces: &[NetnsId]) -> Vec<Pid> {
     netns::processes_in(namespaces).into_iter().filter(|pid| *pid != me).collect()
 }
 
-/// Takes away what an ended child leaves; those of an earlier run are not our children.
+/// Reaps an exited child process. Does nothing for a process that an earlier command started, because it is not our child.
 fn reap(pid: Pid) {
     waitpid(pid, Some(WaitPidFlag::WNOHANG)).ok();
 }

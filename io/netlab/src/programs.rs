@@ -1,4 +1,4 @@
-//! The programs that a lab runs, and how they are started where they belong.
+//! Finds the executables that a lab runs, and starts them in network namespaces.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -10,13 +10,13 @@ use tartan_kernel::netns;
 
 use crate::error::Usage;
 
-/// Says where the programs are, if not beside the running one.
+/// Environment variable for the directory of the executables. The default is the running executable's directory.
 pub const DIRECTORY_VARIABLE: &str = "TARTAN_BIN_DIR";
 
-/// The programs, and the folders that packages put them into, seen from that of `tartan`.
+/// Each executable's name, and the directory where packages install it, relative to the directory of `tartan`.
 const PROGRAMS: [(&str, &str); 3] = [("tartan", "."), ("tartand", "../sbin"), ("tartan-cni", "../lib/cni")];
 
-/// Where the programs are.
+/// Paths of the executables that a lab runs.
 #[derive(Debug, Clone)]
 pub struct Programs {
     tartan: PathBuf,
@@ -25,10 +25,11 @@ pub struct Programs {
 }
 
 impl Programs {
-    /// Those beside the running program or where packages have them, or where [`DIRECTORY_VARIABLE`] says.
+    /// Finds the executables, starting from the directory in [`DIRECTORY_VARIABLE`] or, if it is unset, from the running
+    /// executable's directory. See [`Programs::within`].
     ///
     /// # Errors
-    /// When one is missing; says how to build it.
+    /// Fails if an executable is missing. The error explains how to build it.
     pub fn find() -> Result<Programs> {
         let directory = match std::env::var_os(DIRECTORY_VARIABLE) {
             Some(directory) => PathBuf::from(directory),
@@ -41,10 +42,10 @@ impl Programs {
         Programs::within(&directory)
     }
 
-    /// Those of a folder, or of a package whose `tartan` is there.
+    /// Finds each executable in `directory`, or where a package that has `tartan` in `directory` would install it.
     ///
     /// # Errors
-    /// When one is missing; says how to build it.
+    /// Fails if an executable is missing. The error explains how to build it.
     pub fn within(directory: &Path) -> Result<Programs> {
         let find = |(program, installed): (&str, &str)| {
             let places = [directory.join(program), directory.join(installed).join(program)];
@@ -61,17 +62,17 @@ impl Programs {
         Ok(Programs { tartan: tartan?, tartand: tartand?, plugin: plugin? })
     }
 
-    /// The command line.
+    /// Returns the path of the command-line tool.
     pub fn tartan(&self) -> PathBuf {
         self.tartan.clone()
     }
 
-    /// The agent.
+    /// Returns the path of the agent.
     pub fn tartand(&self) -> PathBuf {
         self.tartand.clone()
     }
 
-    /// The CNI plugin.
+    /// Returns the path of the CNI plugin.
     pub fn plugin(&self) -> PathBuf {
         self.plugin.clone()
     }
@@ -80,9 +81,9 @@ impl Programs {
 /// Starts a program inside a network namespace.
 ///
 /// # Errors
-/// When the namespace cannot be entered or the program not started.
+/// Fails if the namespace cannot be entered or the program cannot be started.
 pub fn spawn_in(netns: BorrowedFd<'_>, command: &mut Command) -> Result<Child> {
-    // A process begins in the namespace of the thread that starts it.
+    // A child process inherits the network namespace of the thread that spawns it.
     let started: io::Result<Child> = netns::run_in(netns, || command.spawn())?;
     started.with_context(|| format!("cannot start {}", Path::new(command.get_program()).display()))
 }

@@ -1,11 +1,11 @@
-//! How far it is: a moving line on a terminal, plain lines elsewhere; always on standard error.
+//! Progress reporting on standard error: a spinner on a terminal, plain lines otherwise.
 
 use std::io::{IsTerminal, Write, stderr};
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-/// One step after the other.
+/// Progress display for a sequence of steps.
 pub(crate) struct Progress {
     bar: Option<ProgressBar>,
 }
@@ -15,7 +15,7 @@ impl Progress {
         Progress { bar: stderr().is_terminal().then(ProgressBar::new_spinner) }
     }
 
-    /// Begins a step of `length` pieces.
+    /// Starts a step that consists of `length` work items.
     pub(crate) fn step(&self, length: usize, text: &str) {
         let Some(bar) = &self.bar else {
             let _ = writeln!(stderr(), "{text}");
@@ -30,7 +30,7 @@ impl Progress {
         bar.enable_steady_tick(Duration::from_millis(100));
     }
 
-    /// A piece of the step is done.
+    /// Records that one work item of the current step is done.
     pub(crate) fn tick(&self) {
         if let Some(bar) = &self.bar {
             bar.inc(1);

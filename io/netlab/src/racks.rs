@@ -22,15 +22,15 @@ use crate::state::{self, NodeState, State};
 use crate::up::Options;
 use crate::wire::{self, SPINE};
 
-/// The AS number of a rack's router is this plus the rack's number.
+/// Base for AS numbers: a rack's router uses this value plus the rack number.
 const AS_BASE: u32 = 65100;
 
-/// The racks of a new lab.
+/// Rack options for a new lab.
 #[derive(Debug, Clone, Copy)]
 pub struct Racks {
     /// The BGP software of the rack routers.
     pub software: Software,
-    /// How their nodes are divided into autonomous systems.
+    /// How the nodes are divided into autonomous systems.
     pub design: RackDesign,
 }
 
@@ -45,7 +45,7 @@ pub enum RackDesign {
 }
 
 impl RackDesign {
-    /// Returns the AS number of a rack's nodes, unless it is the network's.
+    /// Returns the AS number of a rack's nodes, or `None` if they use the network's AS number.
     pub(crate) fn node_as(self, rack: u8) -> Option<u32> {
         (self == RackDesign::AsPerRack).then(|| router_as(rack))
     }
@@ -55,7 +55,7 @@ fn router_as(rack: u8) -> u32 {
     AS_BASE + u32::from(rack)
 }
 
-/// Fails if the lab cannot have the racks that it asks for, or needs racks and has none.
+/// Fails if the rack options are invalid for this network, or if the lab needs racks and has none.
 pub(crate) fn check(options: &Options, network: &Network) -> Result<()> {
     let Some(Racks { software, .. }) = options.racks else {
         // With `--keep`, the user can add the missing routes by hand.

@@ -1,11 +1,11 @@
-//! Names and secrets that nobody has chosen.
+//! Random names and secrets.
 
 use anyhow::{Context, Result};
 
-/// 32 random hexadecimal digits.
+/// Returns 32 random hexadecimal digits.
 ///
 /// # Errors
-/// When the kernel has no random numbers to read.
+/// Fails if the kernel cannot provide random bytes.
 pub(crate) fn hex_digits() -> Result<String> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).context("cannot get random bytes from the kernel")?;

@@ -1,4 +1,4 @@
-//! What runs in each pod of a lab: it answers on TCP and UDP ports 80 and 81 with `namespace/name CALLER-ADDRESS`.
+//! The server that runs in each lab pod. It replies on TCP and UDP ports 80 and 81 with `namespace/name CLIENT-ADDRESS`.
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};
@@ -15,18 +15,18 @@ use tartan_kernel::buffers;
 
 /// The ports that every pod answers on.
 pub const PORTS: [u16; 2] = [80, 81];
-/// How much of a datagram comes back behind the answer, so that a stream of probes can be numbered.
+/// Maximum number of request bytes that a UDP reply echoes after its text, so that clients can number their probes.
 pub const ECHO: usize = 64;
-/// The most callers that are waited for; the oldest is dropped for a new one.
+/// Maximum number of open client connections. Above it, the oldest connections are closed.
 const MAX_CALLERS: usize = 512;
-/// Bytes of datagrams that wait for their turn, with what the kernel needs for each.
+/// Size of each UDP socket's receive buffer in bytes, including the kernel's overhead per datagram.
 const BACKLOG: usize = 4 << 20;
-/// How long a caller may take to hang up after its answer.
+/// Maximum time for a client to close its connection after the reply.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// The most datagrams or callers that are taken from one socket before the others have their turn.
+/// Maximum number of datagrams or connections that are taken from one socket before the next socket is served.
 const TURN: usize = 64;
 
-/// Sockets that are bound and not served yet.
+/// A pod's server, with its sockets bound. [`Responder::serve`] runs it.
 #[derive(Debug)]
 pub struct Responder {
     name: PodName,
@@ -35,8 +35,8 @@ pub struct Responder {
     callers: VecDeque<Caller>,
 }
 
-/// A connection that has its answer, and that is kept until the caller hangs up: to close it before would make the
-/// kernel reset it if the caller said something (RFC 1122, section 4.2.2.13).
+/// A client connection that has been answered, and stays open until the client closes it. If the server closed it with unread
+/// data from the client, the kernel would send a reset (RFC 1122, section 4.2.2.13).
 #[derive(Debug)]
 struct Caller {
     stream: TcpStream,
@@ -47,7 +47,7 @@ impl Responder {
     /// Listens in the calling thread's network namespace.
     ///
     /// # Errors
-    /// When a port is taken.
+    /// Fails if a port is in use.
     pub fn bind(name: PodName) -> Result<Responder> {
         let mut responder =
             Responder { name, listeners: Vec::new(), datagrams: Vec::new(), callers: VecDeque::new() };
@@ -59,7 +59,7 @@ impl Responder {
             let datagrams =
                 UdpSocket::bind(address).with_context(|| format!("cannot listen on {address}/udp"))?;
             datagrams.set_nonblocking(true)?;
-            // A responder that has no turn for a while loses nothing: 4 MiB are thousands of small datagrams.
+            // 4 MiB hold thousands of small datagrams, so none is lost if this process is not scheduled for a while.
             buffers::set_receive_buffer(&datagrams, BACKLOG)?;
             responder.listeners.push(listener);
             responder.datagrams.push(datagrams);
@@ -67,10 +67,10 @@ impl Responder {
         Ok(responder)
     }
 
-    /// Answers until the process ends.
+    /// Answers requests until the process exits.
     ///
     /// # Errors
-    /// When the kernel cannot tell what is ready.
+    /// Fails if poll(2) fails.
     pub fn serve(mut self) -> Result<()> {
         loop {
             self.wait()?;
@@ -104,7 +104,7 @@ impl Responder {
 }
 
 impl Caller {
-    /// Throws away what the caller says; false when it has hung up or had its time.
+    /// Discards data from the client. Returns false if the client has closed the connection or timed out.
     fn stays(&mut self) -> bool {
         let mut buffer = [0; 4096];
         match self.stream.read(&mut buffer) {
@@ -115,15 +115,15 @@ impl Caller {
     }
 }
 
-/// Becomes the responder of a pod: says `ready` on standard output, or what is wrong, and serves.
+/// Runs a pod's responder. Prints `ready` or the startup error on standard output, then detaches and serves.
 ///
 /// # Errors
-/// When a port is taken or the process cannot be cut loose from its terminal.
+/// Fails if a port is in use or the process cannot detach from its terminal.
 pub fn run(name: PodName) -> Result<()> {
     detach(Responder::bind(name))?.serve()
 }
 
-/// Returns the address to listen on. IPv6's also accepts IPv4 clients, as mapped addresses (ipv6(7)).
+/// Returns the wildcard address to listen on. The IPv6 wildcard also accepts IPv4 clients, as mapped addresses (ipv6(7)).
 pub(crate) fn any_address() -> IpAddr {
     if has_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() }
 }
@@ -151,7 +151,7 @@ fn answer_datagrams(name: &PodName, socket: &UdpSocket) {
         let Ok((length, caller)) = socket.recv_from(&mut payload) else { return };
         let mut reply = answer(name, caller).into_bytes();
         reply.extend_from_slice(payload.get(..length).unwrap_or_default());
-        // A caller that is gone is not our trouble.
+        // Ignore send errors: the client may be gone.
         socket.send_to(&reply, caller).ok();
     }
 }

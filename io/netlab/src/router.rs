@@ -1,4 +1,4 @@
-//! Routers beside the nodes: real BGP daemons, each in a namespace of its own on the nodes' link.
+//! A lab's BGP routers. Each runs a real BGP daemon in its own namespace, on a link that it shares with nodes.
 
 mod bird;
 mod exabgp;
@@ -29,12 +29,12 @@ use crate::state::{self, State};
 use crate::wire::Layout;
 use crate::{agent, fault, process, wire};
 
-/// The network behind the first router begins with this address; the others' follow (RFC 2544).
+/// Base address of the /24 networks behind routers, from the benchmarking range (RFC 2544). The router's index selects its /24.
 const FIRST_BEHIND: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
-/// How long an agent may take to answer, and to take a network; and a daemon to be ready.
+/// Timeout for a request to an agent, including applying the network, and for a routing daemon to become ready.
 const ANSWER: Duration = Duration::from_secs(10);
 
-/// Which daemon a router runs.
+/// The BGP daemon that a router runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Software {
@@ -42,54 +42,52 @@ pub enum Software {
     Bird,
     /// FRRouting.
     Frr,
-    /// GoBGP, which keeps its routes out of the kernel.
+    /// GoBGP, which does not install its routes in the kernel.
     Gobgp,
-    /// ExaBGP, which has no table and writes down every message that it receives.
+    /// ExaBGP, which has no routing table and logs every message that it receives.
     Exabgp,
 }
 
-/// What a new router is to be.
+/// Options for a new router.
 #[derive(Debug, Clone)]
 pub struct NewRouter {
-    /// Its name.
     pub name: LabNode,
-    /// What it runs.
+    /// The BGP daemon to run.
     pub software: Software,
-    /// The number of its autonomous system, not 0.
+    /// The router's AS number. Must not be 0.
     pub asn: u32,
-    /// The number of the nodes' interface whose link it is on: 1 for `eth1`.
+    /// Number of the node interface whose link the router joins: 1 for `eth1`.
     pub uplink: u8,
-    /// Networks that it announces beside its own. Other routers may announce them, too.
+    /// Networks that the router announces in addition to its own. Other routers may announce them too.
     pub networks: Vec<Cidr>,
 }
 
-/// A router.
+/// A BGP router of a lab.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Router {
-    /// Its name.
     pub name: LabNode,
-    /// What it runs.
+    /// The BGP daemon that the router runs.
     pub software: Software,
-    /// The number of its autonomous system.
+    /// The router's AS number.
     #[serde(rename = "as")]
     pub asn: u32,
-    /// Its number among the nodes, counted from 0.
+    /// Zero-based index that determines the router's addresses. Nodes and routers share one sequence.
     pub index: u32,
-    /// The number of the nodes' interface whose link it is on.
+    /// Number of the node interface whose link the router is on: 1 for `eth1`.
     #[serde(default)]
     pub uplink: u8,
-    /// Its addresses on that link, one of each family that nodes have.
+    /// The router's addresses on the link to the nodes, one for each address family that nodes have.
     pub addresses: Vec<IpAddr>,
-    /// The networks behind it, of the same families, each with its first address.
+    /// The networks that the router announces, each with the router's address in it (the first one).
     pub networks: Vec<InterfaceAddress>,
-    /// The rack whose gateway it is, counted from 1.
+    /// Number of the rack that this router is the gateway of, counted from 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rack: Option<u8>,
 }
 
 impl Router {
-    /// Returns the link that it shares with nodes.
+    /// Returns the link that the router shares with nodes.
     pub(crate) fn link(&self, layout: Layout) -> u8 {
         self.rack.unwrap_or_else(|| layout.link_by(self.index, self.uplink))
     }
@@ -98,8 +96,8 @@ impl Router {
 /// Adds a router, makes it a peer of the nodes, and waits until its sessions are up.
 ///
 /// # Errors
-/// When the name is taken, the software is missing, the lab's network has no BGP, or a session does not come up. Nothing of the
-/// router is left then.
+/// Fails if the name is taken, the software is missing, the lab's network has no BGP, or a session does not come up. The router
+/// is then removed completely.
 pub fn add(lab: &LabName, new: &NewRouter) -> Result<Router> {
     require_root()?;
     new.software.check()?;
@@ -114,16 +112,16 @@ pub fn add(lab: &LabName, new: &NewRouter) -> Result<Router> {
         peers::wait_for_sessions(lab, &router)
     });
     if made.is_err() {
-        // The first error is the one to tell.
+        // Report the original error, not an error from the cleanup.
         clear(lab, &router).ok();
     }
     made.map(|()| router)
 }
 
-/// Removes a router, and takes it from the nodes' peers.
+/// Removes a router, and deletes it from the nodes' BGP peers.
 ///
 /// # Errors
-/// When there is no such router, or something of it cannot be taken away.
+/// Fails if there is no such router, or if it cannot be removed completely.
 pub fn remove(lab: &LabName, name: &LabNode) -> Result<()> {
     require_root()?;
     let state = state::load(lab)?;
@@ -139,7 +137,7 @@ pub fn remove(lab: &LabName, name: &LabNode) -> Result<()> {
 }
 
 impl Software {
-    /// The daemon's program, and Debian's package that has it.
+    /// Returns the path of the daemon's executable, and the Debian package that contains it.
     fn program(self) -> (&'static str, &'static str) {
         match self {
             Software::Bird => (bird::PROGRAM, "bird2"),
@@ -195,7 +193,7 @@ fn claim(lab: &LabName, new: &NewRouter) -> Result<Router> {
     })
 }
 
-/// The network behind a router by its number, with the router's address.
+/// Returns the network behind the router with this index, together with the router's address in it.
 fn network_behind(family: Family, index: u32) -> Result<InterfaceAddress> {
     let text = match family {
         Family::Ipv4 => format!("{}/24", router_id(index)),
@@ -204,7 +202,7 @@ fn network_behind(family: Family, index: u32) -> Result<InterfaceAddress> {
     Ok(text.parse()?)
 }
 
-/// The BGP identifier of a router by its number, which no other router of the lab has.
+/// Returns the BGP identifier of the router with this index. It is unique within the lab.
 fn router_id(index: u32) -> Ipv4Addr {
     Ipv4Addr::from_bits(FIRST_BEHIND.to_bits() + 256 * index)
 }
@@ -239,7 +237,7 @@ pub(crate) fn start(lab: &LabName, router: &Router, network_as: u32) -> Result<(
         let mut is_done = process::wait_until(ANSWER, is_ready);
         for mut order in orders {
             logged(&mut order)?;
-            // It may listen before it takes orders.
+            // Retry, because the daemon may listen on its socket before it accepts commands.
             let is_taken = || order.status().is_ok_and(|status| status.success());
             is_done = is_done && process::wait_until(ANSWER, is_taken);
         }
@@ -255,19 +253,19 @@ pub(crate) fn start(lab: &LabName, router: &Router, network_as: u32) -> Result<(
 /// A program that a router runs.
 struct Daemon {
     command: Command,
-    /// Where it listens once it is ready; None if that cannot be seen.
+    /// The socket that the daemon listens on once it is ready. `None` if readiness cannot be observed.
     socket: Option<PathBuf>,
-    /// Commands that give it what its configuration cannot say.
+    /// Commands to run after startup, for settings that the configuration file cannot express.
     orders: Vec<Command>,
 }
 
-/// What a router's daemons are told.
+/// The inputs for generating the configuration of a router's daemons.
 struct Setup<'a> {
     router: &'a Router,
     node_as: u32,
-    /// The networks of the link that it shares with nodes, one of each family.
+    /// The subnets of the link that the router shares with nodes, one for each address family.
     links: Vec<Cidr>,
-    /// The addresses that the nodes have there.
+    /// The nodes' addresses on the link that they share with the router.
     nodes: Vec<IpAddr>,
     /// For the router of a rack, the routers of the other racks, once for each family.
     spine: Vec<Neighbor>,
@@ -312,7 +310,7 @@ impl<'a> Setup<'a> {
         self.router.rack.is_some()
     }
 
-    /// Whether it does so as a route reflector, because the nodes are in its own AS.
+    /// Whether the router acts as a route reflector, which it does if the nodes of its rack are in its AS.
     fn reflects(&self) -> bool {
         self.relays() && self.node_as == self.router.asn
     }
@@ -322,7 +320,7 @@ impl<'a> Setup<'a> {
         self.spine.iter().filter(move |neighbor| neighbor.family == family)
     }
 
-    /// In the order in which they start.
+    /// Writes the configuration files, and returns the daemons in start order.
     fn daemons(&self) -> Result<Vec<Daemon>> {
         match self.router.software {
             Software::Bird => bird::daemons(self),
@@ -342,19 +340,19 @@ impl<'a> Setup<'a> {
         router_id(self.router.index)
     }
 
-    /// Each family of the nodes' link, with the link's network.
+    /// Returns each address family of the nodes' link, with the link's subnet.
     fn families(&self) -> impl Iterator<Item = (Family, Cidr)> {
         self.links.iter().map(|link| (link.family(), *link))
     }
 
-    /// The networks behind the router that are of a family, each as `text` writes it.
+    /// Formats each of the router's networks in `family` with `text`, and concatenates the results.
     fn behind(&self, family: Family, text: impl Fn(Cidr) -> String) -> String {
         let networks = self.router.networks.iter().map(InterfaceAddress::network);
         networks.filter(|network| network.family() == family).map(text).collect()
     }
 }
 
-/// Ends a router, and takes away its namespace and its files.
+/// Stops a router, and removes its BGP peer entries, faults, namespace and files.
 fn clear(lab: &LabName, router: &Router) -> Result<()> {
     let netns = lab.netns(router.name.as_str());
     let told = peers::change_peers(lab, |peers| {
@@ -363,12 +361,12 @@ fn clear(lab: &LabName, router: &Router) -> Result<()> {
     let is_told = told.is_ok();
     let results = [
         told,
-        // As long as it is known where the router is.
+        // This must run while the lab's state still records the router's interfaces.
         fault::forget_node(lab, &router.name),
         end_processes(std::slice::from_ref(&netns)),
         netns::remove(&netns).map(drop).map_err(Into::into),
         remove_folder(lab.files(&router.name).directory()),
-        // As long as the nodes look for it, it can be removed again.
+        // Keep the router in the state if the nodes still have it as a peer, so that the removal can be retried.
         state::change(lab, |state| {
             state.routers.retain(|other| !is_told || other.name != router.name);
             Ok(())
@@ -381,7 +379,7 @@ fn clear(lab: &LabName, router: &Router) -> Result<()> {
 mod tests {
     use super::*;
 
-    /// What a router of the 258th number writes for its daemon.
+    /// Returns the daemon configuration that `config` generates for a router with index 257.
     fn written(config: fn(&Setup<'_>) -> String) -> String {
         let router = Router {
             name: "r1".parse().unwrap(),

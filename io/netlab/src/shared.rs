@@ -21,11 +21,11 @@ use crate::names::{DIRECTORY, LabName};
 const PARENT: &str = "/run";
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
-/// The mark on a mount over a folder that was there.
+/// Mount source name that marks a lab's mount on a directory that already existed.
 const MARK: &str = "tartan-lab";
-/// The mark on a mount over a folder that we made.
+/// Mount source name that marks a lab's mount on a directory that the lab created, and must remove.
 const MARK_WITH_FOLDER: &str = "tartan-lab-folder";
-/// Names need no room but their inodes.
+/// Options of the tmpfs mount. It can be small, because the files that name namespaces need only inodes.
 const OPTIONS: &str = "size=1m,mode=755";
 
 /// Creates a lab's directory, which keeps other labs from removing the shared ones. Returns false if it already exists.
@@ -122,14 +122,14 @@ fn is_empty(folder: &Path) -> Result<bool> {
     Ok(fs::read_dir(folder).with_context(|| format!("cannot read {}", folder.display()))?.next().is_none())
 }
 
-/// What is mounted at a path, the topmost; None if it is no mount point.
+/// Returns the source of the topmost mount at `path`, or `None` if `path` is not a mount point.
 fn mount_source(path: &Path) -> Result<Option<String>> {
     let mounts = fs::read_to_string("/proc/self/mountinfo").context("cannot read /proc/self/mountinfo")?;
     Ok(mounts.lines().filter_map(|line| source_at(line, path)).next_back())
 }
 
-/// A line of mountinfo (proc_pid_mountinfo(5)): the fifth field is the mount point, and the second behind the lone
-/// dash is the source.
+/// Returns the mount source from a mountinfo line if its mount point is `path`. The mount point is the fifth field, and the
+/// source is the second field after the " - " separator (proc_pid_mountinfo(5)).
 fn source_at(line: &str, path: &Path) -> Option<String> {
     let (mount, file_system) = line.split_once(" - ")?;
     let point = mount.split(' ').nth(4)?;

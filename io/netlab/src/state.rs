@@ -1,6 +1,6 @@
-//! What a lab remembers of itself, in `lab.json`: what it was asked for and what it made.
+//! A lab's persistent state in `lab.json`: its options and everything that it has created.
 //!
-//! Every change reads the file anew under a lock and replaces it whole, so that verbs may run at the same time.
+//! Every change rereads the file under a lock and replaces it atomically, so that commands can run concurrently.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -22,108 +22,103 @@ use crate::router::Router;
 use crate::store::LabStore;
 use crate::wire::{self, Layout};
 
-/// The most nodes of a lab: a bridge has at most 1023 ports.
+/// Maximum number of nodes in a lab. A bridge has at most 1023 ports.
 pub const MAX_NODES: u32 = 500;
-/// The most pods of a lab.
+/// Maximum number of pods in a lab.
 pub const MAX_PODS: u32 = 5000;
-/// The longest file that is read: 16 MiB.
+/// Maximum size of the state file: 16 MiB.
 const MAX_FILE: u64 = 16 << 20;
 
-/// A lab.
+/// A lab's state, as stored in `lab.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct State {
-    /// Its name.
     pub name: LabName,
-    /// The preset that it was made from.
+    /// The preset that the lab was created from.
     pub preset: String,
-    /// The families that its pods have.
+    /// The pods' address families.
     pub families: Vec<Family>,
-    /// The family that its nodes talk in.
+    /// The address family of the traffic between nodes.
     pub underlay: Family,
-    /// Whether they have addresses of the other family, too.
+    /// True if nodes have both IPv4 and IPv6 addresses.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_dual: bool,
-    /// Where its state is.
+    /// The kind of datastore that the agents use.
     #[serde(default)]
     pub store: LabStore,
-    /// How many links join them.
+    /// Number of links that the nodes are spread over.
     #[serde(default = "one")]
     pub links: u8,
-    /// How many interfaces each node has. Programs of release 0.1.0 know labs with one only.
+    /// Number of interfaces per node. Omitted if it is 1, so that release 0.1.0, which lacks this field, can read the file.
     #[serde(default = "one", skip_serializing_if = "is_one")]
     pub uplinks: u8,
-    /// If its links are racks, how their nodes are divided into autonomous systems.
+    /// How the nodes are divided into autonomous systems. `None` if the lab has no racks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub racks: Option<RackDesign>,
-    /// What `--set` changed, as it was written.
+    /// The `--set` arguments, as the user wrote them.
     pub settings: Vec<String>,
-    /// The number of the next node or router; numbers are not used twice, as other nodes may remember an address.
+    /// Index of the next node or router. Indexes are never reused, because other nodes may still remember the old address.
     pub next_index: u32,
-    /// Its nodes.
     pub nodes: Vec<NodeState>,
-    /// The routers beside its nodes.
+    /// The lab's BGP routers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routers: Vec<Router>,
     /// The NAT routers in front of some nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nat_routers: Vec<NatRouter>,
-    /// Its pods.
     pub pods: Vec<PodState>,
-    /// The faults that stand.
+    /// The injected faults that are currently active.
     pub faults: Vec<Fault>,
 }
 
-/// A node.
+/// The recorded state of a lab node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeState {
-    /// Its name.
     pub name: LabNode,
-    /// Its number, counted from 0; its address follows from it.
+    /// Zero-based index that determines the node's address.
     pub index: u32,
-    /// Its address on the wire.
+    /// The node's underlay address.
     pub address: IpAddr,
-    /// The NAT router that it is behind. Its address is then on that router's private link.
+    /// The NAT router in front of the node, if any. The node's address is then on that router's private link.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub behind: Option<LabNode>,
 }
 
-/// Where a node or router is plugged in.
+/// A node's or router's interface on an underlay link.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Interface {
-    /// The link, counted from 0.
+    /// Zero-based number of the link.
     pub(crate) link: u8,
-    /// Its port there.
+    /// Name of the port on the link's bridge.
     pub(crate) port: String,
-    /// Its own number: 1 for `eth1`.
+    /// Number of the interface in the node or router: 1 for `eth1`.
     pub(crate) number: u8,
 }
 
-/// A pod.
+/// The recorded state of a lab pod.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PodState {
-    /// Its name.
     pub name: PodName,
-    /// The node that it is on.
+    /// The node that hosts the pod.
     pub node: LabNode,
-    /// The id that the plugin knows it by.
+    /// The container ID that is passed to the CNI plugin.
     pub container: ContainerId,
-    /// The network that it is in.
+    /// The network that the pod is attached to.
     pub network: NetworkName,
-    /// The addresses that the plugin gave it; none until then.
+    /// The addresses that the CNI plugin assigned. Empty until the plugin has returned.
     pub addresses: Vec<IpAddr>,
-    /// The labels that the plugin was told.
+    /// The labels that were passed to the CNI plugin.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// Whether `lab pod label` has written an object about it, which goes with it.
+    /// True if `lab pod label` has created an object for the pod. That object is deleted together with the pod.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub declared: bool,
 }
 
-/// Labs of before there could be more have one link, and one interface for each node.
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde hands over a reference")]
+/// Returns true for the default of one interface per node, which is also all that older releases support.
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 fn is_one(number: &u8) -> bool {
     *number == 1
 }
@@ -133,16 +128,16 @@ fn one() -> u8 {
 }
 
 impl State {
-    /// What its wire is like.
+    /// Returns the layout of the lab's underlay network.
     pub fn layout(&self) -> Layout {
         let State { underlay, is_dual, links, uplinks, .. } = *self;
         Layout { underlay, is_dual, links, uplinks, has_racks: self.racks.is_some() }
     }
 
-    /// A node by its name.
+    /// Returns the node with this name.
     ///
     /// # Errors
-    /// When there is none; says which there are.
+    /// Fails if there is no such node. The error lists the existing nodes.
     pub fn node(&self, name: &LabNode) -> Result<&NodeState> {
         let found = self.nodes.iter().find(|node| node.name == *name);
         found.with_context(|| {
@@ -150,10 +145,10 @@ impl State {
         })
     }
 
-    /// The interfaces of a node or router by its name.
+    /// Returns the interfaces of the node or router with this name.
     ///
     /// # Errors
-    /// When there is none; says which there are.
+    /// Fails if there is no such node or router, or if the node is behind NAT.
     pub(crate) fn interfaces(&self, name: &LabNode) -> Result<Vec<Interface>> {
         if let Some(router) = self.routers.iter().find(|router| router.name == *name) {
             let links = router.rack.map(|_| wire::SPINE).into_iter().chain([router.link(self.layout())]);
@@ -181,20 +176,20 @@ impl State {
         Ok((0..self.uplinks).map(interface).collect())
     }
 
-    /// The interfaces by which two nodes or routers are on one link; None if no link joins them.
+    /// Returns the interfaces of `a` and `b` on a link that they share, or `None` if they share no link.
     ///
     /// # Errors
-    /// When one of them is not there.
+    /// Fails if `a` or `b` does not exist or is behind NAT.
     pub(crate) fn joined(&self, a: &LabNode, b: &LabNode) -> Result<Option<(Interface, Interface)>> {
         let (a, b) = (self.interfaces(a)?, self.interfaces(b)?);
         let mut pairs = a.iter().flat_map(|a| b.iter().map(move |b| (a, b)));
         Ok(pairs.find(|(a, b)| a.link == b.link).map(|(a, b)| (a.clone(), b.clone())))
     }
 
-    /// A pod by its name.
+    /// Returns the pod with this name.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if there is no such pod.
     pub fn pod(&self, name: &PodName) -> Result<&PodState> {
         let found = self.pods.iter().find(|pod| pod.name == *name);
         found.with_context(|| {
@@ -202,16 +197,16 @@ impl State {
         })
     }
 
-    /// The nodes whose agents nobody ended.
+    /// Returns the nodes whose agent has not been stopped by an injected fault.
     pub fn running(&self) -> impl Iterator<Item = &NodeState> {
         let was_ended = |name| self.faults.iter().any(|fault| fault.ended() == Some(name));
         self.nodes.iter().filter(move |node| !was_ended(&node.name))
     }
 
-    /// Takes the next number, for a new node or router of this name.
+    /// Allocates the next index for a new node or router called `name`.
     ///
     /// # Errors
-    /// When one has that name, or there were as many as there can be.
+    /// Fails if the name is taken, or if all [`MAX_NODES`] indexes have been used.
     pub(crate) fn take_number(&mut self, name: &LabNode) -> Result<u32> {
         let (lab, nodes) = (&self.name, self.nodes.iter().map(|node| &node.name));
         if nodes.chain(self.router_names()).any(|other| other == name) {
@@ -238,15 +233,15 @@ impl State {
     }
 }
 
-/// Whether there is such a file.
+/// Returns true if the lab's state file exists.
 pub fn exists(lab: &LabName) -> bool {
     path(lab).exists()
 }
 
-/// Reads a lab's file.
+/// Reads a lab's state file.
 ///
 /// # Errors
-/// When the lab is not up, or its file is gone or unreadable.
+/// Fails if the lab is not up, or if its state file is unreadable.
 pub fn load(lab: &LabName) -> Result<State> {
     let path = path(lab);
     let too_long = fs::metadata(&path).is_ok_and(|file| file.len() > MAX_FILE);
@@ -263,20 +258,20 @@ pub fn load(lab: &LabName) -> Result<State> {
         .with_context(|| format!("{}: take the lab down: tartan lab down --lab {lab}", path.display()))
 }
 
-/// Writes the file of a new lab.
+/// Writes the state file of a new lab.
 ///
 /// # Errors
-/// When the file cannot be written.
+/// Fails if the file cannot be written.
 pub fn create(state: &State) -> Result<()> {
     let directory = state.name.directory();
     fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     write(state)
 }
 
-/// Changes a lab's file; nothing is written when the change fails.
+/// Applies `change` to a lab's state under a lock, and saves the result. Nothing is written if `change` fails.
 ///
 /// # Errors
-/// When the lab is not up, the change fails, or the file cannot be written.
+/// Fails if the lab is not up, `change` fails, or the file cannot be written.
 pub fn change<T>(lab: &LabName, change: impl FnOnce(&mut State) -> Result<T>) -> Result<T> {
     let directory = lab.directory();
     let locked = File::open(&directory).ok().and_then(|file| Flock::lock(file, FlockArg::LockExclusive).ok());

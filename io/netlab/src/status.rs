@@ -1,4 +1,4 @@
-//! What is there: labs, and one lab's nodes and pods.
+//! Lists the labs, and reports the status of a lab's nodes and pods.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,7 +18,7 @@ use crate::names::{LabName, LabNode, Place};
 use crate::router::Router;
 use crate::state::{self, NodeState, State};
 
-/// How long an agent may take to answer before it counts as one that does not.
+/// Time after which an agent that has not replied counts as unresponsive.
 const ANSWER: Duration = Duration::from_secs(2);
 
 /// A row of `tartan lab list`.
@@ -26,66 +26,62 @@ const ANSWER: Duration = Duration::from_secs(2);
 pub struct LabRow {
     /// The lab's name.
     pub name: LabName,
-    /// How many nodes it has.
+    /// Number of nodes in the lab.
     pub nodes: usize,
-    /// How many pods it has.
+    /// Number of pods in the lab.
     pub pods: usize,
 }
 
-/// `tartan lab status`.
+/// The output of `tartan lab status`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct LabStatus {
     /// The lab's name.
     pub name: LabName,
-    /// Its nodes.
     pub nodes: Vec<NodeRow>,
-    /// The routers beside its nodes.
+    /// The lab's BGP routers.
     pub routers: Vec<Router>,
-    /// Its pods.
     pub pods: Vec<PodRow>,
-    /// The faults that stand.
+    /// The injected faults that are currently active.
     pub faults: Vec<Fault>,
 }
 
 /// A node of a lab.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct NodeRow {
-    /// Its name.
     pub name: LabNode,
-    /// Its address on the wire.
+    /// The node's underlay address.
     pub address: IpAddr,
-    /// The NAT router that it is behind.
+    /// The NAT router in front of the node, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub behind_nat: Option<LabNode>,
-    /// Whether its agent answers and says that it is healthy.
+    /// True if the node's agent replies and reports that it is healthy.
     pub healthy: bool,
-    /// Its agent's process; none if it does not run.
+    /// The agent's process ID, or `None` if the agent is not running.
     pub pid: Option<i32>,
 }
 
 /// A pod of a lab.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PodRow {
-    /// Its name.
     pub name: PodName,
-    /// Its node.
+    /// The node that hosts the pod.
     pub node: LabNode,
-    /// Its addresses: what the agent says, or what the plugin said if the agent does not answer.
+    /// The pod's addresses as reported by the agent or, if the agent does not reply, as returned by the CNI plugin.
     pub addresses: Vec<IpAddr>,
 }
 
-/// The labs that are up, or of which something is left.
+/// Lists the labs that are up or only partly removed.
 ///
 /// # Errors
-/// When the folders of labs or of namespaces cannot be read.
+/// Fails if the directory of labs or of network namespaces cannot be read.
 pub fn list() -> Result<Vec<LabRow>> {
     labs()?.into_iter().map(row).collect()
 }
 
-/// A lab's nodes and pods.
+/// Returns the status of a lab's nodes and pods.
 ///
 /// # Errors
-/// When the lab is not up.
+/// Fails if the lab is not up.
 pub fn status(lab: &LabName) -> Result<LabStatus> {
     let state = state::load(lab)?;
     let answers = ask_all(&state);
@@ -97,7 +93,7 @@ pub fn status(lab: &LabName) -> Result<LabStatus> {
         addresses: known.get(&pod.name).map_or(&pod.addresses, |addresses| addresses).clone(),
     });
     let mut pods: Vec<PodRow> = pods.collect();
-    // p10 behind p9.
+    // Compare name lengths first, so that p10 sorts after p9.
     pods.sort_by_key(|pod| (pod.name.namespace.clone(), pod.name.name.as_str().len(), pod.name.name.clone()));
     let nodes = state.nodes.iter().zip(&answers).map(|(node, answer)| NodeRow {
         name: node.name.clone(),
@@ -110,10 +106,10 @@ pub fn status(lab: &LabName) -> Result<LabStatus> {
     Ok(LabStatus { name, nodes, routers: state.routers, pods, faults: state.faults })
 }
 
-/// Counted by their namespaces, which are there also when the lab's file is gone.
+/// Counts a lab's nodes and pods by their namespaces, which exist even if the lab's state file is gone.
 fn row(name: LabName) -> Result<LabRow> {
     let places: Vec<Place> = namespaces(&name)?.iter().filter_map(|netns| name.place(netns)).collect();
-    // Without the lab's file a router looks like a node.
+    // Without the state file, routers are counted as nodes.
     let state = state::load(&name).ok();
     let is_router =
         |place: &str| state.iter().flat_map(State::router_names).any(|name| name.as_str() == place);
@@ -122,7 +118,7 @@ fn row(name: LabName) -> Result<LabRow> {
     Ok(LabRow { name, nodes, pods })
 }
 
-/// What one agent says, as far as it answers.
+/// One agent's health and endpoints. Has default values if the agent does not reply.
 #[derive(Default)]
 struct Answers {
     healthy: bool,

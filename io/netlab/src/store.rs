@@ -1,5 +1,4 @@
-//! The lab's store: a file that its agents share, etcd, which the lab runs beside the router of its wire, or none: the agents tell
-//! each other.
+//! A lab's datastore: a shared SQLite file, etcd in the namespace of the underlay router, or gossip between the agents.
 
 use std::fs::{self, OpenOptions};
 use std::io::{ErrorKind, Read, Write};
@@ -25,26 +24,26 @@ use crate::programs::spawn_in;
 use crate::state::{self, State};
 use crate::{process, random, wire};
 
-/// The most members of a lab's etcd.
+/// Maximum number of etcd members in a lab.
 pub const MAX_MEMBERS: u32 = 5;
-/// The first member's port for clients; each further member has its ports ten higher.
+/// Client port of the first etcd member. The ports of each further member are 10 higher.
 const PORT: u32 = 2379;
-/// How long etcd may take to answer, and to end.
+/// Maximum times for etcd to become healthy (`START`) and to exit (`STOP`).
 const START: Duration = Duration::from_secs(30);
 const STOP: Duration = Duration::from_secs(5);
-/// How long one question after its health may take.
+/// Timeout of one etcd health check.
 const ASK: Duration = Duration::from_secs(1);
 
-/// Where a lab's state is.
+/// The kind of datastore that a lab uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LabStore {
-    /// A file.
+    /// A SQLite file that all agents share.
     #[default]
     Sqlite,
-    /// etcd with so many members.
+    /// etcd with this number of members.
     Etcd(u32),
-    /// The nodes themselves, which form a mesh.
+    /// No central store: the agents form a mesh and exchange state by gossip.
     Gossip,
 }
 
@@ -56,10 +55,10 @@ struct Member<'a> {
 }
 
 impl LabStore {
-    /// Whether it can be had on this machine.
+    /// Checks that this store can run on this machine.
     ///
     /// # Errors
-    /// [`Usage`] when it cannot, and what to do.
+    /// Returns [`Usage`] if the member count is out of range or etcd is not installed.
     pub(crate) fn check(self) -> Result<()> {
         let LabStore::Etcd(members) = self else { return Ok(()) };
         if !(1..=MAX_MEMBERS).contains(&members) {
@@ -74,10 +73,11 @@ impl LabStore {
         ))
     }
 
-    /// What the configuration of an agent says about it. `other` is the address of a node that was there before.
+    /// Returns the store settings for an agent's configuration file. `other` is the address of an existing node, which the
+    /// agent contacts to join a gossip mesh.
     ///
     /// # Errors
-    /// When the wire's network has no router.
+    /// Fails if the address of the underlay router cannot be computed.
     pub(crate) fn settings(self, lab: &LabName, underlay: Family, other: Option<IpAddr>) -> Result<String> {
         let url = match self {
             LabStore::Sqlite => format!("sqlite://{}", folder(lab).join("tartan.db").display()),
@@ -102,10 +102,10 @@ impl LabStore {
         Ok((0..members).map(|number| Member { lab, number, address }).collect())
     }
 
-    /// Starts the members that do not run, and waits until each answers. Those of a mesh get a password.
+    /// Starts the etcd members that are not running, and waits until all are healthy. For gossip, creates the mesh password.
     ///
     /// # Errors
-    /// When one does not; with where its log is.
+    /// Fails if a member does not become healthy. The error names the member's log file.
     pub(crate) fn start(self, lab: &LabName, underlay: Family) -> Result<()> {
         if self == LabStore::Gossip {
             return make_password(lab);
@@ -120,10 +120,10 @@ impl LabStore {
     }
 }
 
-/// Ends the lab's etcd.
+/// Stops the lab's etcd.
 ///
 /// # Errors
-/// [`Usage`] when the lab is on no etcd; when a member does not end.
+/// Returns [`Usage`] if the lab does not use etcd. Also fails if a member does not exit.
 pub fn stop(lab: &LabName) -> Result<()> {
     require_root()?;
     let state = state::load(lab)?;
@@ -133,7 +133,7 @@ pub fn stop(lab: &LabName) -> Result<()> {
 /// Starts the lab's etcd.
 ///
 /// # Errors
-/// [`Usage`] when the lab is on no etcd; when a member does not answer.
+/// Returns [`Usage`] if the lab does not use etcd. Also fails if a member does not become healthy.
 pub fn start(lab: &LabName) -> Result<()> {
     require_root()?;
     let state = state::load(lab)?;
@@ -141,10 +141,10 @@ pub fn start(lab: &LabName) -> Result<()> {
     state.store.start(lab, state.underlay)
 }
 
-/// Takes away all that the lab's etcd has. Members that run are started anew.
+/// Deletes all data of the lab's etcd. If etcd was running, it is restarted.
 ///
 /// # Errors
-/// As [`stop`] and [`start`].
+/// Fails in the same cases as [`stop`] and [`start`].
 pub fn wipe(lab: &LabName) -> Result<()> {
     require_root()?;
     let state = state::load(lab)?;
@@ -167,17 +167,17 @@ fn of_etcd(state: &State) -> Result<Vec<Member<'_>>> {
     state.store.members(&state.name, state.underlay)
 }
 
-/// Where the store's files are.
+/// Returns the directory of the store's files.
 pub(crate) fn folder(lab: &LabName) -> PathBuf {
     lab.directory().join("store")
 }
 
-/// The file with the password of the lab's mesh.
+/// Returns the path of the file that holds the mesh password.
 fn password(lab: &LabName) -> PathBuf {
     folder(lab).join("password")
 }
 
-/// Makes the password that the nodes of a mesh, or of the preset `weave`, share.
+/// Creates the password that nodes share in a gossip mesh or with the preset `weave`. Keeps an existing password.
 pub(crate) fn make_password(lab: &LabName) -> Result<()> {
     let path = password(lab);
     fs::create_dir_all(folder(lab)).with_context(|| format!("cannot create {}", folder(lab).display()))?;
@@ -237,7 +237,7 @@ impl Member<'_> {
             "--initial-cluster-token",
             &format!("tartan-lab-{}", self.lab),
         ]);
-        // A lab is not worth waiting for the disk; its members are on one machine and hear each other at once.
+        // A lab needs no durability, so skip fsync. All members run on one machine, so short timeouts are safe.
         command.args(["--unsafe-no-fsync", "--heartbeat-interval", "50", "--election-timeout", "500"]);
         command.args(["--auto-compaction-retention", "1h"]);
         command.current_dir("/").process_group(0);
@@ -251,7 +251,7 @@ impl Member<'_> {
             .with_context(|| format!("cannot write {}", self.pid_file().display()))
     }
 
-    /// Waits until it serves.
+    /// Waits until the member reports that it is healthy.
     fn wait(&self) -> Result<()> {
         let serves = process::wait_until(START, || self.is_healthy().unwrap_or(false));
         if !serves {
@@ -285,7 +285,7 @@ impl Member<'_> {
         }
     }
 
-    /// The process, if it runs.
+    /// Returns the member's process ID if the member is running.
     fn pid(&self) -> Option<Pid> {
         let text = fs::read_to_string(self.pid_file()).ok()?;
         let pid = Pid::from_raw(text.trim().parse().ok().filter(|pid| *pid > 1)?);

@@ -1,4 +1,4 @@
-//! Bringing a lab up.
+//! Creates a lab: the underlay network, nodes, agents and pods.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,54 +26,55 @@ use crate::store::LabStore;
 use crate::wire::Layout;
 use crate::{agent, cni, demo, network, parallel, shared, wire};
 
-/// How many pods are made at once.
+/// Number of pods that are created in parallel.
 const PODS_AT_ONCE: usize = 16;
-/// How long the agents may take: this, and a little for each node.
+/// Base timeout for the agents to become ready. `PATIENCE_PER_NODE` is added for each node.
 const PATIENCE: Duration = Duration::from_secs(30);
 const PATIENCE_PER_NODE: Duration = Duration::from_millis(500);
-/// How long the store may take to have the network.
+/// Timeout for writing the lab's ClusterNetwork to the store.
 const APPLY: Duration = Duration::from_secs(20);
-/// How long until an agent that was not ready for the network is asked again.
+/// Delay before applying the ClusterNetwork again if the agent was not ready.
 const AGAIN: Duration = Duration::from_millis(50);
 
-/// What a lab is to be.
+/// Options for a new lab.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Its name.
+    /// The lab's name.
     pub lab: LabName,
-    /// The preset of its network.
+    /// The preset for the lab's network.
     pub preset: String,
-    /// The families of its pods, at least one.
+    /// The pods' address families. Must not be empty.
     pub families: Vec<Family>,
-    /// The family that its nodes talk in.
+    /// The address family of the traffic between nodes.
     pub underlay: Family,
-    /// Whether they have addresses of the other family, too.
+    /// True if nodes have both IPv4 and IPv6 addresses.
     pub is_dual: bool,
-    /// How many links join them, with a router between: 1 to [`wire::MAX_LINKS`].
+    /// Number of links that the nodes are spread over, from 1 to [`wire::MAX_LINKS`]. A router connects the links.
     pub links: u8,
-    /// How many interfaces each node has; together with the links [`wire::MAX_LINKS`] at most.
+    /// Number of interfaces per node. `links * uplinks` must not exceed [`wire::MAX_LINKS`].
     pub uplinks: u8,
     /// Makes each link a rack with a BGP router of its own.
     pub racks: Option<Racks>,
-    /// How many nodes: 1 to [`MAX_NODES`].
+    /// Number of nodes, from 1 to [`MAX_NODES`].
     pub nodes: u32,
-    /// How many pods a node; [`MAX_PODS`] in all at most.
+    /// Number of pods per node. The total must not exceed [`MAX_PODS`].
     pub pods: u32,
-    /// Where its state is.
+    /// The kind of datastore that the agents use.
     pub store: LabStore,
-    /// What differs from the preset, as `key=value`.
+    /// Overrides for the preset, each as `key=value`.
     pub settings: Vec<String>,
-    /// Whether a lab that fails is left as it is.
+    /// True to keep the lab, instead of removing it, if bringing it up fails.
     pub keep: bool,
-    /// Whether to add the shop of [`crate::demo`].
+    /// Whether to add the demo application, the shop in [`crate::demo`].
     pub demo: bool,
 }
 
-/// Brings a lab up, and waits until every agent is healthy and every pod there. One that fails or is interrupted is
-/// taken down again.
+/// Brings a lab up, and waits until every agent is healthy and every pod exists. The lab is removed again after an
+/// interruption, and after a failure unless `options.keep` is set.
 ///
 /// # Errors
-/// [`Usage`] when the lab is up or cannot be had like this; [`Interrupted`]; and whatever a node says.
+/// Returns [`Usage`] if the lab is already up or the options are invalid, and [`Interrupted`] after a signal. Errors from nodes
+/// are passed on.
 pub fn up(options: &Options, programs: &Programs) -> Result<State> {
     require_root()?;
     let network = check(options)?;
@@ -83,7 +84,7 @@ pub fn up(options: &Options, programs: &Programs) -> Result<State> {
         Building { options, programs, interruption: &interruption, progress: Progress::new() }.build(network);
     match built {
         Err(error) if options.keep && !error.is::<Interrupted>() => Err(error),
-        // What a person stopped is no failure of its own, whatever was under way.
+        // After a signal, report the interruption instead of the error that it may have caused.
         Err(error) => {
             let error = if interruption.came() { Interrupted.into() } else { error };
             match down(&options.lab) {
@@ -132,7 +133,7 @@ fn resolve(network: &Object) -> Result<Network> {
     Ok(network.resolve()?)
 }
 
-/// Takes the name: of two that bring up the same lab at once, one makes the folder.
+/// Reserves the lab's name by creating its directory. If two processes bring up the same lab at once, only one succeeds.
 fn claim(lab: &LabName) -> Result<()> {
     let taken = || {
         Usage(format!(
@@ -165,7 +166,7 @@ impl Building<'_> {
         self.start_agents(&nodes, network.clone())?;
         self.make_pods(&nodes)?;
         let shop = self.make_demo(&nodes, network)?;
-        // A pod may have brought its node a block, which the others have to hear of.
+        // Adding a pod may have allocated an address block to its node, and the other nodes must learn of that block.
         self.wait_for_agents(&nodes, "waiting until every agent has learned of every pod")?;
         demo::start(&self.options.lab, shop, self.programs)?;
         state::load(&self.options.lab)
@@ -239,7 +240,8 @@ impl Building<'_> {
         self.wait_for_agents(nodes, "waiting until every agent is healthy and has all its peers up")
     }
 
-    /// An agent answers before it has founded a mesh.
+    /// Applies objects through a node's agent. Retries on `TryAgain`, because an agent accepts requests before it has created
+    /// its gossip mesh.
     fn apply(&self, node: &LabNode, objects: Vec<Object>) -> Result<()> {
         let (request, deadline) = (Request::Apply { objects }, Instant::now() + APPLY);
         let is_early = |error: &Error| {
@@ -282,7 +284,7 @@ impl Building<'_> {
         })
     }
 
-    /// Returns the demo's pods, if the lab is to have them.
+    /// Adds the demo's pods and policies if the demo was requested. Returns the pods' names.
     fn make_demo(&self, nodes: &[NodeState], network: Object) -> Result<Vec<PodName>> {
         if !self.options.demo {
             return Ok(Vec::new());
@@ -292,7 +294,7 @@ impl Building<'_> {
         demo::build(&self.options.lab, &names, network, self.programs).inspect(|_| self.progress.tick())
     }
 
-    /// `default/p1` on the first node, `default/p2` on the second, and round again.
+    /// Returns the pods to create, spread round-robin: `default/p1` on the first node, `default/p2` on the second, and so on.
     fn pods(&self, nodes: &[NodeState]) -> Result<Vec<NewPod>> {
         let network: NetworkName = "default".parse()?;
         let count = nodes.len() * self.options.pods as usize;
@@ -305,7 +307,7 @@ impl Building<'_> {
     }
 }
 
-/// Makes a node's namespace and files; its agent is not started.
+/// Creates a node's namespace and configuration files, without starting its agent.
 pub(crate) fn prepare(
     lab: &LabName,
     node: &NodeState,
@@ -318,12 +320,12 @@ pub(crate) fn prepare(
     cni::configure(lab, &node.name, programs)
 }
 
-/// How long the agents of so many nodes may take to find each other.
+/// Returns the timeout for the agents of this many nodes to discover each other.
 pub(crate) fn patience(nodes: usize) -> Duration {
     PATIENCE + PATIENCE_PER_NODE * nodes as u32
 }
 
-/// Whether somebody has said stop: by Ctrl-C, or by ending us.
+/// Detects a request to stop: SIGINT (Ctrl-C), SIGTERM or SIGHUP.
 struct Interruption {
     came: Arc<AtomicBool>,
     signals: Vec<signal_hook::SigId>,

@@ -1,7 +1,7 @@
-//! The network under a lab: links (bridges) with one router on all of them, the nodes' uplinks, and a host beyond the
-//! router.
+//! A lab's underlay network, called the wire: links (bridges), one router on all links, the nodes' uplinks, and an outside host
+//! beyond the router.
 //!
-//! All of it is in namespaces of the lab's own, so that labs side by side may use the same addresses.
+//! Everything is in the lab's own namespaces, so several labs can use the same addresses at the same time.
 
 use std::fs;
 use std::net::IpAddr;
@@ -15,48 +15,48 @@ use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac, Mtu};
 use crate::names::{LabName, OUTSIDE, WIRE};
 use crate::shared;
 
-/// Bytes of the largest packet between nodes.
+/// MTU of the underlay, in bytes.
 const MTU: u32 = 1500;
-/// The nodes' interface on the wire, and the outside host's.
+/// Name of the first underlay interface in each node, and in the outside host.
 pub const INTERFACE: &str = "eth0";
 /// The networks between the router and the outside host.
 const OUTSIDE_NETWORKS: [&str; 2] = ["192.0.2.0/24", "2001:db8:ffff::/64"];
-/// Frames on the wire's bridge are not the business of its host's firewall (br_netfilter).
+/// Sysctls that are turned off so that bridged frames bypass the firewall (br_netfilter).
 const BRIDGE_SETTINGS: [&str; 3] =
     ["bridge/bridge-nf-call-iptables", "bridge/bridge-nf-call-ip6tables", "bridge/bridge-nf-call-arptables"];
 const FORWARDING: [&str; 2] = ["ipv4/ip_forward", "ipv6/conf/all/forwarding"];
 
-/// The most links of a wire.
+/// Maximum number of links in a lab's underlay.
 pub const MAX_LINKS: u8 = 8;
 
 /// In a lab with racks, the link that joins the racks' routers. The racks are the links after it.
 pub(crate) const SPINE: u8 = 0;
 
-/// The link number that stands for the private link of a NAT router. All routers use the same addresses there, as in homes.
+/// Link number for the private link of a NAT router. All NAT routers use the same private subnet, as home routers do.
 const PRIVATE_LINK: u8 = u8::MAX - 1;
 
-/// What a wire is like.
+/// The topology and address families of a lab's underlay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Layout {
-    /// The family that nodes talk in.
+    /// The address family of the traffic between nodes.
     pub underlay: Family,
-    /// Nodes have addresses of the other family, too.
+    /// True if nodes have both IPv4 and IPv6 addresses.
     pub is_dual: bool,
-    /// How many links there are, 1 to [`MAX_LINKS`]: nodes are spread over them in turn.
+    /// Number of links, from 1 to [`MAX_LINKS`]. Nodes are assigned to them round-robin.
     pub links: u8,
-    /// How many interfaces each node has: with each come as many links again.
+    /// Number of interfaces per node. Each interface has its own set of `links` links.
     pub uplinks: u8,
     /// Whether each link is a rack, with a router of its own as the gateway.
     pub has_racks: bool,
 }
 
 impl Layout {
-    /// One link, and one interface on it for each node.
+    /// Returns a layout with one link, and one interface per node.
     pub fn plain(underlay: Family) -> Layout {
         Layout { underlay, is_dual: false, links: 1, uplinks: 1, has_racks: false }
     }
 
-    /// The same in each family that nodes have addresses of.
+    /// Returns a copy of the layout for each address family that nodes have, with `underlay` set to that family.
     pub(crate) fn by_family(self) -> impl Iterator<Item = Layout> {
         let families = Family::ALL.into_iter().filter(move |family| self.is_dual || *family == self.underlay);
         families.map(move |underlay| Layout { underlay, ..self })
@@ -66,20 +66,20 @@ impl Layout {
         self.links.saturating_mul(self.uplinks) + u8::from(self.has_racks)
     }
 
-    /// The link of a node by its number, both counted from 0.
+    /// Returns the link of the first interface of the node with this index. Both are counted from 0.
     pub fn link_of(self, index: u32) -> u8 {
         u8::try_from(index % u32::from(self.links.max(1))).unwrap_or(0) + u8::from(self.has_racks)
     }
 
-    /// The link that one of a node's interfaces is on, all counted from 0.
+    /// Returns the link of interface `uplink` of the node with this index. All three are counted from 0.
     pub(crate) fn link_by(self, index: u32, uplink: u8) -> u8 {
         self.link_of(index) + uplink * self.links
     }
 
-    /// The address of a node by its number, counted from 0, on its own link.
+    /// Returns the address of the first interface of the node with this zero-based index.
     ///
     /// # Errors
-    /// When the network has no address for it.
+    /// Fails if the index is beyond the link's subnet.
     pub fn node_address(self, index: u32) -> Result<InterfaceAddress> {
         self.address_on(self.link_of(index), index)
     }
@@ -89,10 +89,10 @@ impl Layout {
         self.address_on(PRIVATE_LINK, index)
     }
 
-    /// The address that a node would have on a link.
+    /// Returns the address that the node with this index would have on `link`.
     ///
     /// # Errors
-    /// When the network has no address for it.
+    /// Fails if the index is beyond the link's subnet.
     pub fn address_on(self, link: u8, index: u32) -> Result<InterfaceAddress> {
         let position = match self.underlay {
             Family::Ipv4 => u128::from(index / 250) * 256 + u128::from(index % 250) + 1,
@@ -101,10 +101,10 @@ impl Layout {
         interface_address(self.network(link)?, position)
     }
 
-    /// The router's address on a link: the last of the network but one, far from those of the nodes.
+    /// Returns the router's address on a link. It is the second-to-last address of the subnet, far from the nodes' addresses.
     ///
     /// # Errors
-    /// When there is no such link.
+    /// Fails if the link has no valid subnet.
     pub fn router(self, link: u8) -> Result<InterfaceAddress> {
         let network = self.network(link)?;
         interface_address(network, network.size() - 2)
@@ -121,15 +121,15 @@ impl Layout {
     }
 }
 
-/// The name of a link's bridge in the wire's namespace.
+/// Returns the name of a link's bridge in the underlay's namespace.
 pub fn bridge(link: u8) -> String {
     if link == 0 { WIRE.into() } else { format!("{WIRE}{}", link + 1) }
 }
 
-/// Makes the wire and the outside host of a lab.
+/// Creates a lab's underlay network and its outside host.
 ///
 /// # Errors
-/// When a namespace of that name is there already, or the kernel refuses.
+/// Fails if one of the namespaces already exists, or if the kernel rejects a request.
 pub fn create(lab: &LabName, layout: Layout) -> Result<()> {
     shared::share_namespaces().context("cannot prepare the network namespace directory")?;
     let wire = namespace(&lab.netns(WIRE))?;
@@ -144,10 +144,10 @@ pub fn create(lab: &LabName, layout: Layout) -> Result<()> {
     add_outside(wire.as_fd(), outside.as_fd())
 }
 
-/// Makes the namespace of a node and plugs it into the wire.
+/// Creates a node's namespace and connects it to the underlay.
 ///
 /// # Errors
-/// When the node's namespace is there already, or the kernel refuses.
+/// Fails if the node's namespace already exists, or if the kernel rejects a request.
 pub fn plug(lab: &LabName, node: &str, index: u32, layout: Layout) -> Result<()> {
     let wire = open(&lab.netns(WIRE))?;
     let node = namespace(&lab.netns(node))?;
@@ -157,10 +157,10 @@ pub fn plug(lab: &LabName, node: &str, index: u32, layout: Layout) -> Result<()>
     Ok(())
 }
 
-/// Makes the namespace of a router and plugs it into one link: that which the nodes have their interface of this number on.
+/// Creates a router's namespace and connects it to one link: the link of the nodes' interface number `uplink`.
 ///
 /// # Errors
-/// When the namespace is there already, or the kernel refuses.
+/// Fails if the namespace already exists, or if the kernel rejects a request.
 pub(crate) fn plug_router(lab: &LabName, router: &str, index: u32, uplink: u8, layout: Layout) -> Result<()> {
     let wire = open(&lab.netns(WIRE))?;
     let router = namespace(&lab.netns(router))?;
@@ -189,7 +189,7 @@ pub(crate) fn plug_rack_router(
     Ok(())
 }
 
-/// Creates the namespace of a NAT router, with its private link, and plugs it into the wire.
+/// Creates the namespace of a NAT router, with its private link, and connects it to the underlay.
 pub(crate) fn plug_nat_router(lab: &LabName, name: &str, index: u32, layout: Layout) -> Result<()> {
     plug_router(lab, name, index, 0, layout)?;
     let router = open(&lab.netns(name))?;
@@ -206,16 +206,16 @@ pub(crate) fn plug_behind(lab: &LabName, node: &str, index: u32, router: &str, l
     plug.connect(router.as_fd(), node.as_fd(), index, 0, layout)
 }
 
-/// Takes a node off the private link of a NAT router.
+/// Disconnects a node from the private link of a NAT router.
 pub(crate) fn unplug_behind(lab: &LabName, index: u32, router: &str) -> Result<()> {
     Rtnl::open_in(open(&lab.netns(router))?.as_fd())?.delete_link(&link(&port(index))?)?;
     Ok(())
 }
 
-/// Takes a node off the wire, and its interfaces with that.
+/// Disconnects a node from the underlay by deleting its veth pairs.
 ///
 /// # Errors
-/// When there is no wire, or the kernel refuses.
+/// Fails if the underlay does not exist, or if the kernel rejects a request.
 pub fn unplug(lab: &LabName, index: u32, layout: Layout) -> Result<()> {
     let mut on_wire = Rtnl::open_in(open(&lab.netns(WIRE))?.as_fd())?;
     for uplink in 0..layout.uplinks {
@@ -224,7 +224,7 @@ pub fn unplug(lab: &LabName, index: u32, layout: Layout) -> Result<()> {
     Ok(())
 }
 
-/// Default routes by further interfaces stand behind that of the first.
+/// Connects one interface of a node. Default routes through additional interfaces get a higher metric than the first one.
 fn plug_uplink(
     wire: BorrowedFd<'_>,
     node: BorrowedFd<'_>,
@@ -233,13 +233,13 @@ fn plug_uplink(
     layout: Layout,
 ) -> Result<()> {
     let (port, interface) = (port_of(index, number), format!("eth{number}"));
-    // The kernel gives routes of IPv6 the metric 1024 unless told otherwise.
+    // The default metric of IPv6 routes is 1024, so backup routes need a higher value.
     let metric = if number == 0 { 0 } else { 1024 + u32::from(number) * 100 };
     let plug = Plug { link: layout.link_by(index, number), port, interface };
     plug.connect(wire, node, index, metric, layout)
 }
 
-/// The ends of a cable between a link and a node or router.
+/// The veth pair between a link's bridge (`port`) and a node or router (`interface`).
 struct Plug {
     link: u8,
     port: String,
@@ -247,7 +247,7 @@ struct Plug {
 }
 
 impl Plug {
-    /// Gives the node its addresses there, and a default route of this metric.
+    /// Creates the veth pair, and gives the node its addresses on the link and default routes with this metric.
     fn connect(
         self,
         wire: BorrowedFd<'_>,
@@ -264,7 +264,7 @@ impl Plug {
         Ok(())
     }
 
-    /// Creates the cable, and returns a connection to the node's kernel and the interface there.
+    /// Creates the veth pair. Returns an rtnetlink socket in the node's namespace, and the name of the node's interface.
     fn lay(&self, wire: BorrowedFd<'_>, node: BorrowedFd<'_>, index: u32) -> Result<(Rtnl, IfName)> {
         let bridge = link(&bridge(self.link))?;
         let (port, interface) = (link(&self.port)?, link(&self.interface)?);
@@ -274,7 +274,7 @@ impl Plug {
         on_wire.set_up(&port)?;
         let mut on_node = Rtnl::open_in(node)?;
         netns::run_in(node, || skip_dad(&interface))??;
-        // A machine has the same network card after a reboot.
+        // Use a fixed MAC address, because a real machine keeps its network card across reboots.
         let [a, b, c, d] = index.to_be_bytes();
         on_node.set_mac(&interface, Mac::local([0, self.link, a, b, c, d]))?;
         on_node.set_up(&interface)?;
@@ -284,20 +284,20 @@ impl Plug {
     }
 }
 
-/// The name of a node's port on the wire for one of its interfaces.
+/// Returns the name of the bridge port for one of a node's interfaces.
 pub(crate) fn port_of(index: u32, uplink: u8) -> String {
     if uplink == 0 { port(index) } else { format!("{}-{uplink}", port(index)) }
 }
 
-/// The name of a node's port on the wire, by its number.
+/// Returns the name of the bridge port for the first interface of the node with this index.
 pub(crate) fn port(index: u32) -> String {
     format!("port{index}")
 }
 
-/// Makes a namespace whose loopback link is up.
+/// Creates a network namespace and brings its loopback interface up.
 ///
 /// # Errors
-/// When the name is taken.
+/// Fails if the name is taken.
 pub fn namespace(name: &str) -> Result<OwnedFd> {
     let made = netns::create(name).with_context(|| format!("cannot create the network namespace {name}"))?;
     Rtnl::open_in(made.as_fd())?.set_up(&link("lo")?)?;
@@ -307,7 +307,7 @@ pub fn namespace(name: &str) -> Result<OwnedFd> {
 /// Opens a namespace by its name.
 ///
 /// # Errors
-/// When there is none.
+/// Fails if there is no such namespace.
 pub fn open(name: &str) -> Result<OwnedFd> {
     Ok(netns::open(&Path::new(netns::DIRECTORY).join(name))?)
 }
@@ -316,7 +316,8 @@ fn add_bridge(wire: BorrowedFd<'_>, number: u8, routers: &[InterfaceAddress]) ->
     let bridge = link(&bridge(number))?;
     let mut on_wire = Rtnl::open_in(wire)?;
     on_wire.add_bridge(&bridge, mtu()?)?;
-    // The router's for good: nodes keep it as their neighbor's while others join and go. It ends like the router's address.
+    // Fix the bridge's MAC address, because nodes cache it as the router's, and it would otherwise change as ports come and go.
+    // It contains `ff:fe`, like the end of the router's IP address.
     on_wire.set_mac(&bridge, Mac::local([0, 0, 0, 0xff, 0xfe, number]))?;
     netns::run_in(wire, || skip_dad(&bridge))??;
     on_wire.set_up(&bridge)?;
@@ -347,13 +348,13 @@ fn add_outside(wire: BorrowedFd<'_>, outside: BorrowedFd<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Makes the calling thread's namespace a router whose bridges are plain wires.
+/// Enables IP forwarding and disables bridge netfilter in the calling thread's namespace.
 pub(crate) fn forward() -> Result<()> {
     let settings =
         FORWARDING.map(|name| (name, "1")).into_iter().chain(BRIDGE_SETTINGS.map(|name| (name, "0")));
     for (name, value) in settings {
         let path = Path::new("/proc/sys/net").join(name);
-        // Without br_netfilter there is nothing to switch off.
+        // The bridge settings exist only if br_netfilter is loaded.
         if path.exists() {
             fs::write(&path, value).with_context(|| format!("cannot write {}", path.display()))?;
         }
@@ -361,16 +362,17 @@ pub(crate) fn forward() -> Result<()> {
     Ok(())
 }
 
-/// Whether the kernel has IPv6; with `ipv6.disable=1` it has none, and takes neither its addresses nor its sockets.
+/// Returns true if the kernel supports IPv6. With `ipv6.disable=1`, it rejects IPv6 addresses and sockets.
 pub(crate) fn has_ipv6() -> bool {
     Path::new("/proc/sys/net/ipv6").exists()
 }
 
-/// Nobody else has these addresses. Until the link-local one is known to be its own, nearly two seconds, a node or router asks
-/// for no neighbor for what it forwards (net/ipv6/ndisc.c, `ndisc_send_ns`).
+/// Disables duplicate address detection (DAD) on a link, since the lab's addresses are unique. DAD of the link-local address
+/// takes nearly two seconds, during which a node or router sends no neighbor solicitations for forwarded packets
+/// (net/ipv6/ndisc.c, `ndisc_send_ns`).
 fn skip_dad(link: &IfName) -> Result<()> {
     let path = format!("/proc/sys/net/ipv6/conf/{link}/accept_dad");
-    // Without IPv6 there is nothing to skip.
+    // The file does not exist if IPv6 is disabled.
     if Path::new(&path).exists() {
         fs::write(&path, "0").with_context(|| format!("cannot write {path}"))?;
     }

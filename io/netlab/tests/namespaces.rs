@@ -1,6 +1,6 @@
-//! The parts of a lab that need no agent, in real network namespaces. Needs root.
+//! Tests the parts of a lab that need no agent, in real network namespaces. Requires root.
 
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test that fails has to panic")]
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests fail by panicking")]
 
 use std::fs;
 use std::io::{Read, Write};
@@ -21,7 +21,7 @@ use tartan_netlab::respond::Responder;
 use tartan_netlab::wire::Layout;
 use tartan_netlab::{status, wire};
 
-/// A lab of this test's own, which is down when the test is over, whatever came of it.
+/// A lab that belongs to one test. It is removed on drop, whether the test passes or fails.
 struct Lab(LabName);
 
 impl Lab {
@@ -58,7 +58,7 @@ impl Drop for Lab {
     }
 }
 
-/// A responder on a thread, which ends with this process; it listens when this returns.
+/// Starts a responder on a thread that runs until the process exits. Returns once the responder is listening.
 fn respond(netns: &OwnedFd, name: PodName) {
     let netns = netns.try_clone().unwrap();
     let (ready, listens) = mpsc::channel();
@@ -75,7 +75,8 @@ fn question(protocol: Protocol) -> Question {
     Question { protocol, port: 80, family: None, network: None }
 }
 
-/// Asks until the answers are right, or for a while: links drop packets until the kernel has taken note of their carrier.
+/// Repeats the probes until `are_right` accepts the matrix or 20 s have passed. Links drop packets until the kernel has noticed
+/// their carrier.
 fn ask_until(subjects: &[Subject], protocol: Protocol, are_right: impl Fn(&Matrix) -> bool) -> Matrix {
     let deadline = Instant::now() + Duration::from_secs(20);
     loop {
@@ -115,7 +116,7 @@ fn wire_connects_nodes_and_outside() {
 fn the_matrix_tells_who_does_not_reach_whom() {
     let lab = Lab::with_nodes("partial", Family::Ipv4, 2);
     let first = lab.subject("n1", &["172.30.0.1".parse().unwrap()]);
-    // An address that nobody has, and one where somebody else answers.
+    // Two subjects must be unreachable: one has an unused address, and at the other's address a different pod answers.
     let absent = lab.subject("n2", &["172.30.9.9".parse().unwrap()]);
     let other = Subject {
         name: "x/other".parse().unwrap(),
@@ -155,7 +156,7 @@ fn responder_answers() {
                 assert_eq!(by_udp(host, port, "42"), format!("{expected}42"));
             }
         }
-        // More callers than it keeps, who neither speak nor hang up.
+        // Open more idle connections than the responder keeps. It must still answer a new client.
         let held: Vec<TcpStream> = (0..600).map(|_| TcpStream::connect("127.0.0.1:80").unwrap()).collect();
         assert_eq!(by_tcp("127.0.0.1".parse().unwrap(), 80), "blue/a 127.0.0.1\n");
         drop(held);
@@ -166,7 +167,7 @@ fn responder_answers() {
 fn by_tcp(host: IpAddr, port: u16) -> String {
     let mut stream = TcpStream::connect((host, port)).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
-    // What a caller says must not cost it the answer.
+    // Sending data must not cause a reset that loses the reply.
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
     let mut answer = String::new();
     stream.read_to_string(&mut answer).unwrap();
@@ -205,14 +206,14 @@ fn down_removes_everything_even_without_files() {
     assert!(down(&lab.0).unwrap());
 
     for child in [&mut obedient, &mut stubborn, &mut in_pod] {
-        assert!(child.try_wait().unwrap().is_some(), "a process is left");
+        assert!(child.try_wait().unwrap().is_some(), "a process is still running");
     }
     assert_eq!(namespaces(&lab.0).unwrap(), Vec::<String>::new());
     assert!(!lab.0.directory().exists());
     assert!(!labs().unwrap().contains(&lab.0));
-    assert!(foreign.try_wait().unwrap().is_none(), "a process of another lab was ended");
+    assert!(foreign.try_wait().unwrap().is_none(), "a process of another lab was killed");
     assert_eq!(namespaces(&longer.0).unwrap().len(), 3);
-    assert!(!down(&lab.0).unwrap(), "a lab that is not there was taken down");
+    assert!(!down(&lab.0).unwrap(), "down() reported removing a lab that does not exist");
     foreign.kill().unwrap();
     foreign.wait().unwrap();
 }

@@ -1,4 +1,4 @@
-//! The datapath, its ports and its flows in the kernel.
+//! Manages the Open vSwitch datapath, its ports and its flows in the kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,13 +14,14 @@ use crate::flows::{Flow, FlowId, TO_BRIDGE, TO_NODES, flows};
 use crate::message::{Attributes, find, number};
 use crate::socket::{Ask, GenericNetlink};
 
-/// The datapath's port to other nodes, and its end of the pair to the bridge.
+/// Names of the datapath's ports: the VXLAN port to other nodes, and the datapath's end of the veth pair to the bridge.
 const NODES: &str = "tartan-vx";
 const BRIDGE: &str = "tartan-br";
-/// What the kernel driver tells our links by, beside their names. It gives the link its full alias.
+/// Link alias by which, together with the name, the kernel driver recognizes Tartan's links. The driver later sets the full
+/// alias.
 const ALIAS: &str = "tartan";
 
-/// Commands, which are the same for datapaths, ports and flows.
+/// Generic netlink commands. Datapaths, ports and flows use the same numbers.
 const NEW: u8 = 1;
 const DELETE: u8 = 2;
 const GET: u8 = 3;
@@ -28,7 +29,7 @@ const SET: u8 = 4;
 /// Attributes of a datapath (`OVS_DP_ATTR_`).
 const DATAPATH_NAME: u16 = 1;
 const DATAPATH_UPCALLS: u16 = 2;
-/// Attributes of a port (`OVS_VPORT_ATTR_`), its kinds, and the option of a VXLAN port.
+/// Attributes of a port (`OVS_VPORT_ATTR_`), port types, and the VXLAN port's option for the UDP port.
 const PORT_NUMBER: u16 = 1;
 const PORT_KIND: u16 = 2;
 const PORT_NAME: u16 = 3;
@@ -37,30 +38,30 @@ const PORT_UPCALLS: u16 = 5;
 const KIND_DEVICE: u32 = 1;
 const KIND_VXLAN: u32 = 4;
 const UDP_PORT: u16 = 1;
-/// Attributes of a flow (`OVS_FLOW_ATTR_`), and the flags that leave all but its id out of an answer.
+/// Attributes of a flow (`OVS_FLOW_ATTR_`), and the flags that make a reply contain only the flow's ID.
 const FLOW_KEY: u16 = 1;
 const FLOW_ACTIONS: u16 = 2;
 const FLOW_MASK: u16 = 7;
 const FLOW_ID: u16 = 9;
 const FLOW_ANSWER: u16 = 10;
 const ONLY_ID: u32 = 7;
-/// The bytes before the attributes, which name the datapath by the index of its device.
+/// Size of the header before the attributes (`struct ovs_header`). It holds the interface index of the datapath's device.
 const HEADER: usize = 4;
-/// Nobody is told of frames without a flow.
+/// Upcall port ID that disables upcalls: frames that match no flow are not sent to any process.
 const NOBODY: u32 = 0;
 
-/// The datapath of this node. It stays when this is dropped.
+/// Handle to this node's datapath. The datapath stays in the kernel when the handle is dropped.
 pub struct Datapath {
     netlink: GenericNetlink,
     links: Rtnl,
     families: Families,
-    /// The datapath with its ports as they are. None: something may be missing.
+    /// The verified configuration of the datapath and its ports. `None` if the kernel's state must be checked again.
     ready: Option<Ready>,
-    /// The flows that the kernel has as we have put them.
+    /// The flows that this process has installed in the kernel.
     known: BTreeMap<FlowId, Flow>,
 }
 
-/// The numbers of the module's families.
+/// The generic netlink family IDs of the `openvswitch` module.
 #[derive(Debug, Clone, Copy)]
 struct Families {
     datapath: u16,
@@ -70,7 +71,7 @@ struct Families {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Ready {
-    /// The index of the datapath's device.
+    /// The interface index of the datapath's device.
     index: u32,
     link: IfName,
     port: u16,
@@ -81,10 +82,10 @@ impl Datapath {
     /// The name of the datapath's own device, which has no address and stays down.
     pub const NAME: &str = "tartan-dp";
 
-    /// Loads the module. Nothing is made yet.
+    /// Opens the netlink sockets and loads the kernel module. Does not create the datapath.
     ///
     /// # Errors
-    /// [`OvsError::NoModule`] if the kernel has none; when there is no socket.
+    /// Returns [`OvsError::NoModule`] if the kernel lacks the module. Also fails if a socket cannot be opened.
     pub fn open() -> Result<Datapath, OvsError> {
         let mut netlink = GenericNetlink::open().map_err(refused("open a socket"))?;
         let mut family = |name| netlink.family(name).map_err(|_| OvsError::NoModule);
@@ -96,15 +97,15 @@ impl Datapath {
         Ok(Datapath { netlink, links: Rtnl::open()?, families, ready: None, known: BTreeMap::new() })
     }
 
-    /// Has the next [`Datapath::set`] look at what the kernel has: others may have changed it.
+    /// Makes the next [`Datapath::set`] reread the kernel's state, which another process may have changed.
     pub fn distrust(&mut self) {
         self.ready = None;
     }
 
-    /// Makes the datapath do what a segment needs; None removes it.
+    /// Configures the datapath for a segment. `None` removes the datapath.
     ///
     /// # Errors
-    /// When the kernel refuses. What works already goes on.
+    /// Fails if the kernel rejects a request. Ports and flows that are already in place keep working.
     pub fn set(&mut self, setup: Option<&DatapathSetup>) -> Result<(), OvsError> {
         let outcome = match setup {
             Some(setup) => self.apply(setup),
@@ -138,8 +139,8 @@ impl Datapath {
         Ok(())
     }
 
-    /// Changes the actions of a flow, or adds it. `NEW` cannot do both: it compares the masked key of the flow that is there with the
-    /// unmasked one of the request (`ovs_flow_cmd_new`), and answers ENOENT as they differ.
+    /// Updates a flow's actions, or adds the flow. `NEW` cannot do both: it compares the existing flow's masked key with the
+    /// request's unmasked key (`ovs_flow_cmd_new`), and returns ENOENT because they differ.
     fn put_flow(&mut self, index: u32, id: &FlowId, flow: &Flow) -> io::Result<()> {
         let Flow { key, mask, actions } = flow;
         let put = Attributes::default().nested(FLOW_KEY, key).nested(FLOW_ACTIONS, actions);
@@ -152,7 +153,8 @@ impl Datapath {
         }
     }
 
-    /// Makes what is missing of the datapath and its ports, and looks which flows are there. Returns the index of its device.
+    /// Creates the datapath and its ports if they are missing, and removes unwanted flows. Returns the interface index of the
+    /// datapath's device.
     fn prepare(&mut self, setup: &DatapathSetup, wanted: &BTreeMap<FlowId, Flow>) -> Result<u32, OvsError> {
         let index = match self.find()? {
             Some(index) => index,
@@ -172,11 +174,11 @@ impl Datapath {
         Ok(index)
     }
 
-    /// Makes the pair of links between bridge and datapath. The kernel driver sees to the bridge's end after that.
+    /// Creates the veth pair between the bridge and the datapath. The kernel driver manages the bridge's end from then on.
     fn join_bridge(&mut self, setup: &DatapathSetup) -> Result<(), OvsError> {
         let inner = inner_link();
         if self.links.index(&setup.link).is_err() || self.links.index(&inner).is_err() {
-            // The one of another network, or half of it: both ends go.
+            // An existing pair belongs to another network or is incomplete. Deleting one end removes both.
             self.links.delete_link(&inner)?;
             self.links.add_veth(&setup.link, setup.mtu, &inner, netns::current()?.as_fd())?;
             self.links.set_mac(&setup.link, setup.mac)?;
@@ -188,7 +190,7 @@ impl Datapath {
         Ok(())
     }
 
-    /// Makes a port unless it is there. `udp_port` is that of VXLAN.
+    /// Creates a port if it is missing, or recreates it if its UDP port differs. `udp_port` is only for a VXLAN port.
     fn make_port(
         &mut self,
         index: u32,
@@ -213,8 +215,8 @@ impl Datapath {
         Ok(())
     }
 
-    /// Forgets the flows that the kernel has lost, and deletes those that are not wanted. Those of an earlier agent stay until they are
-    /// put again, which loses no frame.
+    /// Removes the flows that the kernel has lost from `known`, and deletes unwanted flows from the kernel. Wanted flows from a
+    /// previous agent stay until they are overwritten, so no frame is lost.
     fn look_at_flows(&mut self, index: u32, wanted: &BTreeMap<FlowId, Flow>) -> Result<(), OvsError> {
         let ids = Attributes::default().number(FLOW_ANSWER, ONLY_ID);
         let body = [&index.to_ne_bytes()[..], ids.bytes()].concat();
@@ -228,7 +230,7 @@ impl Datapath {
                     there.insert(id);
                 }
                 (Some(id), _) => strange.push(Attributes::default().with(FLOW_ID, &id)),
-                // Another program has made it.
+                // A flow without one of our IDs was added by another program.
                 (None, Some(key)) => strange.push(Attributes::default().with(FLOW_KEY, key)),
                 (None, None) => {}
             }
@@ -255,14 +257,14 @@ impl Datapath {
         Ok(())
     }
 
-    /// The index of the datapath's device; None if there is no datapath.
+    /// Returns the interface index of the datapath's device, or `None` if there is no datapath.
     fn find(&mut self) -> Result<Option<u32>, OvsError> {
         let named = Attributes::default().text(DATAPATH_NAME, Datapath::NAME);
         let known = self.get(self.families.datapath, 0, &named)?;
         Ok(known.as_deref().and_then(number))
     }
 
-    /// Asks for a datapath or port: the header and attributes of the answer. None if it is not there.
+    /// Queries a datapath or port. Returns the reply's header and attributes, or `None` if it does not exist.
     fn get(&mut self, family: u16, index: u32, named: &Attributes) -> Result<Option<Vec<u8>>, OvsError> {
         match self.ask(family, GET, index, named) {
             Ok(answers) => Ok(answers.into_iter().next()),
@@ -277,10 +279,10 @@ impl Datapath {
     }
 }
 
-/// The datapath's end of the pair to the bridge.
-#[allow(clippy::expect_used, reason = "the kernel takes this name")]
+/// Returns the name of the datapath's end of the veth pair to the bridge.
+#[allow(clippy::expect_used, reason = "the constant is a valid interface name")]
 fn inner_link() -> IfName {
-    BRIDGE.parse().expect("a name")
+    BRIDGE.parse().expect("a valid interface name")
 }
 
 fn refused(action: &'static str) -> impl Fn(io::Error) -> OvsError {

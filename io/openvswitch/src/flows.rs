@@ -1,12 +1,14 @@
-//! The flows of a segment. They follow from who is where alone, so a frame never has to wait for a program.
+//! Computes the flows of a segment. They depend only on which MAC address is on which node, so a frame never waits for
+//! userspace.
 //!
-//! | frames | go |
+//! | frames | are sent |
 //! |---|---|
 //! | from the bridge, to a MAC address on another node | to that node |
-//! | from the bridge, for many | to each node that gets copies |
-//! | from another node, with the segment's identifier | to the bridge |
+//! | from the bridge, broadcast or multicast | to each node in the flood list |
+//! | from another node, with the segment's VNI | to the bridge |
 //!
-//! Everything else is dropped: frames to a MAC address that nobody has published, and with a VLAN tag, as guards refuse them.
+//! All other frames are dropped: frames to a MAC address that no node has published, and VLAN-tagged frames, which Tartan's
+//! anti-spoofing filters reject too.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,11 +19,11 @@ use tartan_model::{Family, Mac, Vni};
 use crate::message::Attributes;
 use crate::{MAX_FLOODS, OvsError};
 
-/// The datapath's ports. Their numbers never mean anything else, so a flow that outlives its port does no harm.
+/// The datapath's port numbers. They are never used for other ports, so a flow that outlives its port is harmless.
 pub(crate) const TO_NODES: u32 = 1;
 pub(crate) const TO_BRIDGE: u32 = 2;
 
-/// Parts of a key (`OVS_KEY_ATTR_`), and of a tunnel in it (`OVS_TUNNEL_KEY_ATTR_`).
+/// Attributes of a flow key (`OVS_KEY_ATTR_`), and of its tunnel part (`OVS_TUNNEL_KEY_ATTR_`).
 const IN_PORT: u16 = 3;
 const ETHERNET: u16 = 4;
 const TUNNEL: u16 = 16;
@@ -35,22 +37,22 @@ const OUTPUT: u16 = 1;
 const SET: u16 = 3;
 
 const TTL: u8 = 64;
-/// A bit of the first byte of a MAC address that stands for many (IEEE 802, section 8.2).
+/// The group bit of a MAC address, which is set for broadcast and multicast (IEEE 802, section 8.2).
 const GROUP: Mac = Mac::from_bytes([1, 0, 0, 0, 0, 0]);
 
-/// What a flow is found by. We choose it, so that it tells what the flow is for.
+/// A flow's unique identifier (UFID). It encodes the flow's kind, MAC address and VNI.
 pub(crate) type FlowId = [u8; 16];
 
-/// Which frames a flow is about, and what is done with them.
+/// A flow: the frames that it matches, and the actions that are applied to them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Flow {
     pub(crate) key: Attributes,
-    /// Which bits of the key count.
+    /// The bits of the key that must match.
     pub(crate) mask: Attributes,
     pub(crate) actions: Attributes,
 }
 
-/// All flows that a segment needs.
+/// Returns all flows that a segment needs.
 pub(crate) fn flows(setup: &DatapathSetup) -> Result<BTreeMap<FlowId, Flow>, OvsError> {
     if setup.flood_targets.len() > MAX_FLOODS {
         return Err(OvsError::TooManyNodes(setup.flood_targets.len()));
@@ -85,7 +87,8 @@ fn from_bridge(destination: Mac, mask: Mac, actions: Attributes) -> Flow {
 }
 
 fn from_nodes(vni: Vni, family: Family) -> Flow {
-    // The kernel wants a destination and a hop limit in the key, whatever the mask says of them, and tells families apart by it.
+    // The kernel requires a tunnel destination and a TTL in the key even if the mask ignores them. The destination also selects
+    // the address family.
     let anywhere: IpAddr = match family {
         Family::Ipv4 => [1_u8; 4].into(),
         Family::Ipv6 => [1_u8; 16].into(),
@@ -99,16 +102,16 @@ fn from_nodes(vni: Vni, family: Family) -> Flow {
     }
 }
 
-/// The port and the destination of frames. Any sender will do.
+/// Builds a key or mask for the input port and the destination MAC address. Any source address matches.
 fn frame(port: u32, destination: Mac) -> Attributes {
     let addresses = [[0; 6], destination.bytes()].concat();
     Attributes::default().number(IN_PORT, port).with(ETHERNET, &addresses)
 }
 
-/// What VXLAN adds to a frame for a node. The route chooses this node's address.
+/// Builds the VXLAN tunnel attributes for sending to `node`. The route lookup chooses the source address.
 fn tunnel(vni: Vni, node: IpAddr) -> Attributes {
     let tunnel = address(vni, node).with(TUNNEL_TTL, &[TTL]);
-    // Without it the node's own VXLAN device would refuse the packet over IPv6.
+    // Over IPv6, the receiving node's VXLAN device would drop packets without a UDP checksum.
     if node.is_ipv6() { tunnel.with(TUNNEL_CHECKSUM, &[]) } else { tunnel }
 }
 
@@ -143,16 +146,16 @@ mod tests {
         attributes.bytes().iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// The kernel has taken such a message, with the sender as part of the key.
+    /// The expected bytes come from a message that the kernel accepted, in which the source address was part of the key.
     #[test]
     fn a_frame_to_a_known_address_goes_to_its_node() {
         let flows = flows(&setup(2)).unwrap();
-        assert_eq!(flows.len(), 4, "one station, frames for many, and two families of nodes");
+        assert_eq!(flows.len(), 4, "one unicast flow, one flood flow, and one inbound flow per address family");
         let flow = &flows[&id(2, "02:00:00:00:00:02".parse().unwrap(), 0)];
         if cfg!(target_endian = "little") {
             assert_eq!(hex(&flow.key), "080003000200000010000400000000000000020000000002");
             assert_eq!(hex(&flow.mask), "08000300ffffffff10000400000000000000ffffffffffff");
-            // SET { TUNNEL { identifier, destination, hop limit } }, OUTPUT.
+            // SET { TUNNEL { VNI, destination, TTL } }, OUTPUT.
             let (id, destination, ttl) = ("0c0000000000000000000007", "08000200c0000202", "0500040040000000");
             let expected = format!("2400030020001000{id}{destination}{ttl}0800010001000000");
             assert_eq!(hex(&flow.actions), expected);

@@ -1,10 +1,11 @@
-//! The kernel module `openvswitch` as the fast path of a segment over all nodes, without any program of Open vSwitch.
+//! Uses the `openvswitch` kernel module as the fast path of a layer 2 segment that spans all nodes. No Open vSwitch userspace
+//! program is needed.
 //!
-//! A datapath has ports and a table of flows: which frames leave by which ports. Frames without a flow are dropped here, so the
-//! agent never waits for them, and the datapath goes on without the agent. Pods stay on the node's Linux bridge; a veth pair joins
-//! it to the datapath, whose other port puts frames into VXLAN.
+//! A datapath has ports and a flow table, which maps frames to output ports. Frames that match no flow are dropped instead of
+//! being sent to the agent, so the datapath keeps working without the agent. Pods stay on the node's Linux bridge. A veth pair
+//! connects the bridge to the datapath, whose other port encapsulates frames in VXLAN.
 //!
-//! Numbers and formats are those of include/uapi/linux/openvswitch.h.
+//! Constants and message formats come from include/uapi/linux/openvswitch.h.
 
 mod datapath;
 mod flows;
@@ -20,30 +21,31 @@ use thiserror::Error;
 
 pub use datapath::Datapath;
 
-/// The most nodes that a frame for many goes to: the actions of a flow have 32 KiB (`MAX_ACTIONS_BUFSIZE`).
+/// Maximum number of nodes that a broadcast or multicast frame is copied to. A flow's actions are limited to 32 KiB
+/// (`MAX_ACTIONS_BUFSIZE`).
 pub const MAX_FLOODS: usize = 500;
 
-/// Why a datapath does not do what it should.
+/// An error from configuring the datapath.
 #[derive(Debug, Error)]
 pub enum OvsError {
-    /// The kernel has no such module.
+    /// The kernel has no `openvswitch` module.
     #[error("the kernel has no module openvswitch; install it, or remove spec.vxlan.driver")]
     NoModule,
-    /// The kernel refuses something.
+    /// The kernel rejected a request.
     #[error("the kernel module openvswitch refuses to {action}: {reason}{}", hint(reason))]
     Refused {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
         /// The kernel's error.
         reason: io::Error,
     },
-    /// The links cannot be made that join the datapath to the bridge.
+    /// The veth pair between the datapath and the bridge cannot be created.
     #[error("cannot attach the datapath to the bridge")]
     Link(#[from] KernelError),
     /// The node's own network namespace cannot be opened.
     #[error("cannot open the network namespace of this node")]
     Namespace(#[from] NetnsError),
-    /// A flow has no room for so many copies.
+    /// The number of flood targets exceeds [`MAX_FLOODS`].
     #[error(
         "a broadcast would go to {0} nodes, and the kernel module openvswitch supports at most {MAX_FLOODS}; remove \
          spec.vxlan.driver"

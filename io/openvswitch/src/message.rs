@@ -1,11 +1,11 @@
-//! Attributes of netlink messages: each has its length, its number and a value, and begins at a multiple of four bytes.
+//! Encodes and parses netlink attributes. Each has a length, a type and a value, and is aligned to four bytes.
 
-/// Attributes, one behind the other.
+/// A sequence of encoded netlink attributes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Attributes(Vec<u8>);
 
 impl Attributes {
-    /// Adds an attribute. Its value has less than 64 KiB.
+    /// Appends an attribute. The value must be shorter than 64 KiB.
     pub(crate) fn with(mut self, kind: u16, value: &[u8]) -> Attributes {
         let length = (value.len() + 4) as u16;
         self.0.extend(length.to_ne_bytes());
@@ -19,7 +19,7 @@ impl Attributes {
         self.with(kind, &value.to_ne_bytes())
     }
 
-    /// A text, which ends with a zero.
+    /// Appends a NUL-terminated string attribute.
     pub(crate) fn text(self, kind: u16, value: &str) -> Attributes {
         self.with(kind, &[value.as_bytes(), &[0]].concat())
     }
@@ -33,13 +33,13 @@ impl Attributes {
     }
 }
 
-/// Finds an attribute among others.
+/// Returns the value of the first attribute of type `wanted`.
 pub(crate) fn find(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
     loop {
         let ([l0, l1, k0, k1], _) = attributes.split_first_chunk::<4>()?;
         let length = usize::from(u16::from_ne_bytes([*l0, *l1]));
         let value = attributes.get(4..length)?;
-        // The upper bits tell how to read the value.
+        // Ignore the top two bits of the type: they are the nested and byte-order flags.
         if u16::from_ne_bytes([*k0, *k1]) & 0x3fff == wanted {
             return Some(value);
         }
@@ -47,7 +47,7 @@ pub(crate) fn find(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
     }
 }
 
-/// A number in the machine's byte order.
+/// Parses a `u32` in native byte order.
 pub(crate) fn number(bytes: &[u8]) -> Option<u32> {
     bytes.first_chunk().map(|bytes| u32::from_ne_bytes(*bytes))
 }
@@ -65,7 +65,7 @@ mod tests {
         assert_eq!(find(all.bytes(), 6), Some(&[][..]));
         assert_eq!(find(find(all.bytes(), 4).unwrap(), 1).and_then(number), Some(7));
         assert_eq!(find(all.bytes(), 5), None);
-        // One that is cut off, and one that says that it has no length.
+        // Malformed input: a truncated attribute, and an attribute of length zero.
         assert_eq!(find(&all.bytes()[..8], 3), None);
         assert_eq!(find(&[0; 16], 3), None);
     }

@@ -1,4 +1,4 @@
-//! A generic netlink socket: one request at a time, and the kernel's answers to it.
+//! A generic netlink socket that sends one request at a time and collects the kernel's replies.
 
 use std::io;
 
@@ -9,29 +9,29 @@ use nix::sys::time::{TimeVal, TimeValLike};
 
 use crate::message::{Attributes, find};
 
-/// The family that tells the numbers of all others (`GENL_ID_CTRL`), its question and the attributes.
+/// The controller family (`GENL_ID_CTRL`), which resolves family names to IDs, with its command and attributes.
 const CONTROLLER: u16 = 16;
 const GET_FAMILY: u8 = 3;
 const FAMILY_ID: u16 = 1;
 const FAMILY_NAME: u16 = 2;
-/// Kinds and flags of messages (include/uapi/linux/netlink.h).
+/// Netlink message types and flags (include/uapi/linux/netlink.h).
 const ERROR: u16 = 2;
 const DONE: u16 = 3;
 const REQUEST: u16 = 0x01;
 const ACKNOWLEDGE: u16 = 0x04;
 const DUMP: u16 = 0x300;
-/// The bytes before the attributes: of netlink, of generic netlink, and in the families of openvswitch the datapath.
+/// Sizes of the netlink header and the generic netlink header, in bytes.
 const HEADER: usize = 16;
 const GENERIC: usize = 4;
-/// A datagram of a dump is at most 32 KiB (`netlink_recvmsg`).
+/// Size of the receive buffer. A datagram of a dump is at most 32 KiB (`netlink_recvmsg`).
 const DATAGRAM: usize = 64 << 10;
 
-/// What is asked for.
+/// The kind of a netlink request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ask {
-    /// One thing, which the kernel acknowledges.
+    /// A request for one object, which the kernel acknowledges.
     One,
-    /// All of a kind.
+    /// A dump of all objects of a kind.
     All,
 }
 
@@ -46,12 +46,12 @@ impl GenericNetlink {
     pub(crate) fn open() -> io::Result<GenericNetlink> {
         let mut socket = Socket::new(NETLINK_GENERIC)?;
         socket.bind_auto()?;
-        // The kernel answers within the send. Without memory for the answer there is none.
+        // The kernel replies during the send call, but sends no reply if it is out of memory. The timeout covers that case.
         setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::seconds(10))?;
         Ok(GenericNetlink { socket, sequence: 0, buffer: Vec::with_capacity(DATAGRAM) })
     }
 
-    /// The number of a family. To ask loads its module.
+    /// Resolves a family name to its ID. The query also loads the family's kernel module.
     pub(crate) fn family(&mut self, name: &str) -> io::Result<u16> {
         let body = Attributes::default().text(FAMILY_NAME, name);
         let answers = self.ask(CONTROLLER, GET_FAMILY, body.bytes(), Ask::One)?;
@@ -59,7 +59,7 @@ impl GenericNetlink {
         id.map(u16::from_ne_bytes).ok_or_else(|| io::ErrorKind::InvalidData.into())
     }
 
-    /// Sends a request, and returns the answers without the headers of netlink and generic netlink.
+    /// Sends a request, and returns the replies without their netlink and generic netlink headers.
     pub(crate) fn ask(
         &mut self,
         family: u16,
@@ -76,7 +76,7 @@ impl GenericNetlink {
             &flags.to_ne_bytes(),
             &self.sequence.to_ne_bytes(),
             &[0; 4],
-            // The version, which the kernel does not look at.
+            // The generic netlink header: the command, and version 1, which the kernel ignores.
             &[command, 1, 0, 0],
             body,
         ];
@@ -88,7 +88,7 @@ impl GenericNetlink {
             while let Some((kind, sequence, payload, next)) = split(rest) {
                 rest = next;
                 match kind {
-                    // Of a request that failed half way.
+                    // Skip leftover replies to an earlier request that failed partway.
                     _ if sequence != self.sequence => {}
                     ERROR | DONE => return outcome(payload).map(|()| answers),
                     _ => answers.push(payload.get(GENERIC..).unwrap_or_default().to_vec()),
@@ -108,7 +108,7 @@ impl GenericNetlink {
     }
 }
 
-/// Takes the first message off: its kind, its sequence number, what follows its header, and the messages behind it.
+/// Splits off the first message. Returns its type, sequence number and payload, and the remaining bytes.
 fn split(bytes: &[u8]) -> Option<(u16, u32, &[u8], &[u8])> {
     let (header, _) = bytes.split_first_chunk::<HEADER>()?;
     let [l0, l1, l2, l3, k0, k1, _, _, s0, s1, s2, s3, ..] = *header;
@@ -118,7 +118,7 @@ fn split(bytes: &[u8]) -> Option<(u16, u32, &[u8], &[u8])> {
     Some((u16::from_ne_bytes([k0, k1]), u32::from_ne_bytes([s0, s1, s2, s3]), payload, rest))
 }
 
-/// An error and the end of a dump begin with a negative error number, or 0.
+/// Parses the status of an `ERROR` or `DONE` message, whose payload starts with a negative errno or 0.
 fn outcome(payload: &[u8]) -> io::Result<()> {
     match payload.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code)) {
         0 => Ok(()),

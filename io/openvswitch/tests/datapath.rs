@@ -1,4 +1,4 @@
-//! Datapaths of two network namespaces, on the real kernel.
+//! Tests datapaths in two network namespaces on the real kernel.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ use tartan_kernel::netns;
 use tartan_model::Mac;
 use tartan_openvswitch::{Datapath, OvsError};
 
-/// A node: the link that leads to its datapath stands for its bridge.
+/// A test node. It has no bridge: the veth link to its datapath is used directly instead.
 struct Node {
     name: String,
     netns: OwnedFd,
@@ -28,19 +28,19 @@ impl Node {
         netns::run_in(self.netns.as_fd(), run).unwrap()
     }
 
-    /// Runs `ip` there. Returns whether it succeeds.
+    /// Runs `ip` in the node's namespace. Returns true on success.
     fn ip(&self, words: &str) -> bool {
         let done = Command::new("ip").args(["-n", &self.name]).args(words.split(' ')).output().unwrap();
         done.status.success()
     }
 
-    /// Whether one of the echo requests that it sends within so many seconds is answered.
+    /// Returns true if a ping from this node to `address` is answered within `seconds`.
     fn reaches(&self, address: &str, seconds: &str) -> bool {
         let ping = ["netns", "exec", &self.name, "ping", "-c", "1", "-w", seconds, address];
         Command::new("ip").args(ping).output().unwrap().status.success()
     }
 
-    /// What its datapath has to do, if the other node is reached at an underlay address.
+    /// Returns the node's datapath setup, given the other node's underlay address.
     fn setup(&self, other: IpAddr) -> DatapathSetup {
         DatapathSetup {
             link: "tartan.7".parse().unwrap(),
@@ -86,18 +86,18 @@ fn frames_pass_between_datapaths_without_a_program() {
     for underlay in ["192.0.2.", "2001:db8::"] {
         for node in &nodes {
             let other = format!("{underlay}{}", 3 - node.number).parse().unwrap();
-            // It goes at once, and all that it has made stays.
+            // The handle is dropped immediately. The datapath must stay in the kernel.
             node.inside(|| Datapath::open().unwrap().set(Some(&node.setup(other)))).unwrap();
             node.ip(&format!("address add 10.32.0.{}/24 dev tartan.7", node.number));
         }
-        // The first one is asked for by a broadcast.
+        // The first ping needs an ARP broadcast, so flooding is tested too.
         assert!(one.reaches("10.32.0.2", "10") && two.reaches("10.32.0.1", "10"), "{underlay}");
         for node in &nodes {
             node.ip("neigh flush dev tartan.7");
         }
     }
 
-    // A link that somebody deletes comes back with the next look, and a MAC address that has gone is reached no more.
+    // A deleted link is recreated at the next resync, and a removed MAC address becomes unreachable.
     let mut datapath = one.inside(Datapath::open).unwrap();
     let mut setup = one.setup("192.0.2.2".parse().unwrap());
     one.inside(|| datapath.set(Some(&setup))).unwrap();
@@ -111,6 +111,6 @@ fn frames_pass_between_datapaths_without_a_program() {
 
     one.inside(|| datapath.set(None)).unwrap();
     for link in ["tartan.7", "tartan-dp", "tartan-vx", "tartan-br"] {
-        assert!(!one.ip(&format!("link show {link}")), "{link} is left");
+        assert!(!one.ip(&format!("link show {link}")), "{link} still exists");
     }
 }

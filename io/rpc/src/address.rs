@@ -1,4 +1,4 @@
-//! Socket addresses for paths of any length.
+//! Unix socket addresses for paths of any length.
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -10,7 +10,8 @@ use nix::sys::socket::UnixAddr;
 /// The longest path that fits a socket address, in bytes (unix(7)).
 const MAX_PATH: usize = 107;
 
-/// The address of a socket. The folder, if there is one, must stay open as long as the address is used.
+/// Returns the socket address for `path`. A path that is too long is reached through `/proc/self/fd`. In that case the open
+/// directory is returned too, and must stay open while the address is in use.
 pub(crate) fn of(path: &Path) -> Result<(UnixAddr, Option<File>), Errno> {
     if path.as_os_str().len() <= MAX_PATH {
         return Ok((UnixAddr::new(path)?, None));

@@ -1,4 +1,4 @@
-//! Asking the agent.
+//! The client side: sends a request to the agent.
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
@@ -12,10 +12,12 @@ use tartan_api::rpc::{Answer, MAX_MESSAGE, Request};
 use crate::wire::WireError;
 use crate::{RpcError, address, wire};
 
-/// Asks the agent and waits for its answer, `timeout` at most for everything. `netns` goes along with an ADD.
+/// Sends a request to the agent and returns its response. `timeout` limits the whole call. `netns` is the namespace descriptor
+/// that accompanies a CNI ADD.
 ///
 /// # Errors
-/// When the agent cannot be reached or does not answer in time; a refusal by the agent is an [`Answer::Error`].
+/// Fails if the agent is unreachable or does not respond in time. If the agent rejects the request, the result is `Ok` with an
+/// [`Answer::Error`].
 pub fn call(
     path: &Path,
     request: &Request,
@@ -26,7 +28,7 @@ pub fn call(
     let deadline = Instant::now() + timeout;
     let stream = open(path, timeout).map_err(|reason| RpcError::Unreachable { path: path.into(), reason })?;
     let sent = wire::send(&stream, &line, netns, deadline);
-    // A server that refuses a request may close before it has read all of it; its answer still says why.
+    // A server that rejects a request may close the connection before reading all of it. Its response still gives the reason.
     let received = match sent {
         Ok(()) | Err(WireError::End) => wire::receive(&stream, deadline),
         Err(error) => Err(error),
@@ -48,7 +50,7 @@ fn open(path: &Path, timeout: Duration) -> Result<UnixStream, Errno> {
     let (address, _folder) = address::of(path)?;
     let stream =
         UnixStream::from(socket(AddressFamily::Unix, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?);
-    // A full backlog makes connect wait as long as a send may (net/unix/af_unix.c, unix_stream_connect).
+    // If the backlog is full, connect blocks for up to the send timeout (net/unix/af_unix.c, unix_stream_connect).
     stream
         .set_write_timeout(Some(timeout.max(Duration::from_millis(1))))
         .map_err(|error| error.raw_os_error().map_or(Errno::EINVAL, Errno::from_raw))?;

@@ -1,6 +1,8 @@
-//! DELs that came while no agent ran: files beside its socket, until the next agent has recorded them.
+//! A queue for CNI DEL requests that arrive while no agent is running. They are stored as files next to the agent's socket
+//! until the next agent has recorded them.
 //!
-//! None is missed: the plugin writes the file and then asks once more, the agent listens and then reads the files.
+//! No request is lost in a race: the plugin writes the file and then tries the socket again, while the agent starts listening
+//! and then reads the files.
 
 use std::fs::{self, DirBuilder};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -10,28 +12,29 @@ use std::path::{Path, PathBuf};
 
 use tartan_api::cni::Del;
 
-/// The folder beside the socket.
+/// Name of the queue's directory, next to the socket.
 const FOLDER: &str = "deleted";
 
-/// The DELs that wait for the next agent.
+/// The CNI DEL requests that wait for the next agent to start.
 #[derive(Debug, Clone)]
 pub struct DelQueue(PathBuf);
 
 impl DelQueue {
-    /// Those of the agent with this socket.
+    /// Returns the queue of the agent with this socket.
     pub fn beside(socket: &Path) -> DelQueue {
         DelQueue(socket.with_file_name(FOLDER))
     }
 
-    /// The folder of their files, which the first DEL makes.
+    /// Returns the queue's directory, which is created when the first request is queued.
     pub fn folder(&self) -> &Path {
         &self.0
     }
 
-    /// Adds one, which a repeated one replaces; returns its file, which is to be removed if an agent answers after all.
+    /// Queues a request, replacing an earlier one with the same key. Returns its file, which the caller must remove if an agent
+    /// responds after all.
     ///
     /// # Errors
-    /// When the socket's folder is missing or cannot be written. It is made by the first agent after a boot.
+    /// Fails if the socket's directory is missing or not writable. The first agent after a boot creates that directory.
     pub fn push(&self, del: &Del) -> io::Result<PathBuf> {
         match DirBuilder::new().mode(0o700).create(&self.0) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
@@ -46,7 +49,7 @@ impl DelQueue {
         Ok(file)
     }
 
-    /// All of them, with their files.
+    /// Returns all queued requests with their files.
     pub fn list(&self) -> Vec<(PathBuf, Del)> {
         let files = fs::read_dir(&self.0).into_iter().flatten().flatten().map(|entry| entry.path());
         files.filter_map(|file| Some((file.clone(), read(&file)?))).collect()
@@ -54,7 +57,7 @@ impl DelQueue {
 }
 
 fn read(file: &Path) -> Option<Del> {
-    // It is being written.
+    // A file with an extension is still being written.
     if file.extension().is_some() {
         return None;
     }
@@ -81,7 +84,7 @@ mod tests {
         assert_eq!(queue.list().len(), 2);
         fs::remove_file(first).unwrap();
         assert_eq!(queue.list().into_iter().map(|(_, del)| del).collect::<Vec<_>>(), [del(&"c".repeat(256))]);
-        // Without its folder there was no agent.
+        // If the socket's directory is missing, no agent has ever run, and queuing fails.
         assert!(DelQueue::beside(&folder.path().join("away/tartand.sock")).push(&del("c1")).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! What can go wrong between the agent and those who ask it.
+//! Errors of the agent's socket, for both the server and its clients.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,96 +9,92 @@ use thiserror::Error;
 
 use crate::{LAB_LOG, LABS};
 
-/// Why the socket cannot be served or a call got no answer.
+/// An error from serving the socket, or from a call that got no response.
 #[derive(Debug, Error)]
 pub enum RpcError {
-    /// Nobody takes the connection.
+    /// The connection to the agent's socket failed.
     #[error("cannot reach the agent at {}: {}; {}", path.display(), reason.desc(), advice(path, *reason))]
     Unreachable {
-        /// The socket.
+        /// The socket's path.
         path: PathBuf,
-        /// Why not.
+        /// The error from connecting.
         reason: Errno,
     },
-    /// The agent took the connection and gave no answer in time.
+    /// The agent accepted the connection but did not respond in time.
     #[error(
         "the agent at {} did not respond within {seconds} s; check its log with `{}`",
         path.display(), show_log(path)
     )]
     Timeout {
-        /// The socket.
+        /// The socket's path.
         path: PathBuf,
-        /// How long was waited.
+        /// The timeout that expired.
         seconds: u64,
     },
-    /// The connection ended before the answer did.
+    /// The connection was closed before the response was complete.
     #[error(
         "the agent at {} closed the connection before responding ({}); check its log with `{}`",
         path.display(), reason.desc(), show_log(path)
     )]
     Broken {
-        /// The socket.
+        /// The socket's path.
         path: PathBuf,
-        /// How it ended.
+        /// The error that ended the connection.
         reason: Errno,
     },
-    /// What came is no answer.
+    /// The response cannot be parsed.
     #[error(
         "invalid response from the agent at {}; check that the agent and this program are the same release",
         path.display()
     )]
     Answer {
-        /// The socket.
+        /// The socket's path.
         path: PathBuf,
-        /// Why it cannot be read.
+        /// The parse error.
         #[source]
         source: serde_json::Error,
     },
-    /// The answer is longer than any may be.
+    /// The response exceeds the maximum message size.
     #[error("the agent at {} sent a response of over {MAX_MESSAGE} bytes", path.display())]
     LongAnswer {
-        /// The socket.
+        /// The socket's path.
         path: PathBuf,
     },
-    /// The request is longer than any may be.
+    /// The request exceeds the maximum message size.
     #[error("the request has {bytes} bytes, but the agent's limit is {MAX_MESSAGE}; send it in parts")]
     LongRequest {
-        /// How long it is.
+        /// The size of the encoded request.
         bytes: usize,
     },
-    /// The request cannot be written as JSON.
+    /// The request cannot be encoded as JSON.
     #[error("the request cannot be encoded as JSON")]
     Request {
-        /// Why not.
+        /// The encoding error.
         #[source]
         source: serde_json::Error,
     },
-    /// Somebody answers at this socket already.
+    /// Another process is already listening on the socket.
     #[error("another agent is listening at {}; stop it first, or give this one a different run_dir", path.display())]
     InUse {
-        /// The socket.
+        /// The socket's path.
         path: PathBuf,
     },
-    /// Something that is no socket has the socket's name.
+    /// A file that is not a socket exists at the socket's path.
     #[error("{} exists and is not a socket; move it away", path.display())]
     NotASocket {
-        /// The file.
         path: PathBuf,
     },
-    /// The path has no folder or no file name.
+    /// The path has no parent directory or no file name.
     #[error("{:?} is not a valid socket path: expected a file in a directory", path.display())]
     Path {
-        /// The path.
         path: PathBuf,
     },
     /// A file operation failed.
     #[error("cannot {action} {}", path.display())]
     File {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
-        /// On which file.
         path: PathBuf,
-        /// Why not.
         #[source]
         source: io::Error,
     },
@@ -118,7 +114,7 @@ fn advice(socket: &Path, reason: Errno) -> String {
     }
 }
 
-/// The command that shows the log of the agent with this socket.
+/// Returns the shell command that shows the log of the agent with this socket.
 fn show_log(socket: &Path) -> String {
     match lab_of(socket) {
         Some(_) => format!("tail {}", socket.with_file_name(LAB_LOG).display()),
@@ -126,7 +122,8 @@ fn show_log(socket: &Path) -> String {
     }
 }
 
-/// The lab that a socket is in, if any. No systemd runs its agents.
+/// Returns the name of the lab that a socket belongs to, if any. Lab agents do not run under systemd, so they need different
+/// advice.
 fn lab_of(socket: &Path) -> Option<&str> {
     socket.strip_prefix(LABS).ok()?.iter().next()?.to_str()
 }

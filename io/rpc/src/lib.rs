@@ -1,7 +1,7 @@
-//! The agent's unix socket: a server for the agent and a call for everybody who asks it.
+//! The agent's Unix socket: the server for the agent, and [`call`] for its clients.
 //!
-//! One request and one answer a connection, each a line of JSON ([`tartan_api::rpc`]); at most one descriptor goes
-//! along with a request. Blocking, with plain threads: the CNI plugin links this, and it has to start fast.
+//! Each connection carries one request and one response, each a line of JSON ([`tartan_api::rpc`]). A request may carry one
+//! file descriptor. The code is blocking and uses plain threads, because the CNI plugin links it and must start fast.
 
 mod address;
 mod client;
@@ -18,7 +18,7 @@ pub use del_queue::DelQueue;
 pub use error::RpcError;
 pub use server::{Client, DRAIN, Handler, MAX_CONNECTIONS, REQUEST_TIMEOUT, Server, Serving, SocketName};
 
-/// Where the agents of labs have their sockets and logs, in `LAB/NODE`.
+/// The directory in which lab agents keep their sockets and logs, under `LAB/NODE`.
 pub const LABS: &str = "/run/tartan-lab";
-/// The log of a lab's agent, beside its socket.
+/// File name of a lab agent's log, which is next to its socket.
 pub const LAB_LOG: &str = "tartand.log";

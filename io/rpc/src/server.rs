@@ -1,4 +1,4 @@
-//! Serving the socket: one thread accepts, one thread a connection.
+//! The socket server: one thread accepts connections, and each connection gets its own thread.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
@@ -25,35 +25,35 @@ use crate::slots::{Slot, Slots};
 use crate::wire::{self, WireError};
 use crate::{RpcError, address};
 
-/// The most connections that are served at once; further ones wait in the socket's backlog. With a low limit on
-/// descriptors (RLIMIT_NOFILE) they are fewer.
+/// Maximum number of connections that are served at once. Further ones wait in the socket's backlog. A low file descriptor
+/// limit (RLIMIT_NOFILE) reduces this number.
 pub const MAX_CONNECTIONS: usize = 256;
-/// Descriptors that connections leave to the rest of the process.
+/// Number of file descriptors that are reserved for the rest of the process.
 const SPARE_DESCRIPTORS: u64 = 64;
-/// How long a client may take to send its request, and to take its answer.
+/// Maximum time for a client to send its request, and again to read the response.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long [`Serving::shutdown`] waits for requests that are being served.
 pub const DRAIN: Duration = Duration::from_secs(5);
 
-/// The stack of a connection's thread, in bytes: requests nest at most 128 deep (serde_json's limit).
+/// Stack size of a connection's thread, in bytes. Requests nest at most 128 levels deep (serde_json's limit).
 const STACK: usize = 1 << 20;
-/// How long the loop rests when the process has no descriptors or threads left.
+/// Delay before the next accept when the process is out of file descriptors or threads.
 const REST: Duration = Duration::from_millis(50);
 
-/// What the agent does with a request.
+/// The agent's request handler.
 pub trait Handler: Send + Sync {
-    /// Answers a request of `client`; `netns` is the descriptor that came along. Called from many threads at once.
+    /// Handles a request from `client`. `netns` is the file descriptor that was sent with it. Called from many threads at once.
     fn handle(&self, request: Request, netns: Option<OwnedFd>, client: Client) -> Answer;
 }
 
-/// Who asked.
+/// The connection of the client that sent a request.
 #[derive(Debug, Clone)]
 pub struct Client(Arc<UnixStream>);
 
 impl Client {
-    /// Whether it has hung up, as a process does that was killed: its answer would reach nobody.
+    /// Returns true if the client has disconnected, for example because it was killed, so that a response would be lost.
     pub fn is_gone(&self) -> bool {
-        // A client never closes its sending half alone, so this is the whole connection (net/unix/af_unix.c, unix_poll).
+        // Clients never half-close, so checking POLLHUP, which means a full close, is enough (net/unix/af_unix.c, unix_poll).
         let mut polled = [PollFd::new(self.0.as_fd(), PollFlags::empty())];
         poll(&mut polled, PollTimeout::ZERO).is_ok()
             && polled.iter().any(|fd| fd.revents().is_some_and(|events| events.contains(PollFlags::POLLHUP)))
@@ -67,7 +67,7 @@ pub struct Server {
     name: SocketName,
 }
 
-/// A socket that is served until this is dropped or shut down.
+/// A running server. It stops when it is dropped or shut down.
 #[derive(Debug)]
 pub struct Serving {
     listener: Arc<UnixListener>,
@@ -76,19 +76,20 @@ pub struct Serving {
     name: SocketName,
 }
 
-/// The socket's name in the file system, taken away when dropped.
+/// Owns the socket's file, and unlinks it when dropped.
 #[derive(Debug)]
 pub struct SocketName {
     path: PathBuf,
-    /// Device and inode: whoever has the name later keeps it.
+    /// The socket file's device and inode, which prevent unlinking a newer socket at the same path.
     file: (u64, u64),
 }
 
 impl Server {
-    /// Binds the socket with mode 0600; makes its folder with mode 0755. A socket that nobody answers on is replaced.
+    /// Binds the socket with mode 0600, and creates its directory with mode 0755. Replaces a stale socket that no process
+    /// listens on.
     ///
     /// # Errors
-    /// [`RpcError::InUse`] when somebody answers on it; otherwise when the file system refuses.
+    /// Returns [`RpcError::InUse`] if another process listens on the socket. Also fails if a file operation fails.
     pub fn bind(path: &Path) -> Result<Server, RpcError> {
         let invalid = || RpcError::Path { path: path.into() };
         let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).ok_or_else(invalid)?;
@@ -102,15 +103,16 @@ impl Server {
         bind_beside(path, &folder.join(hidden))
     }
 
-    /// The bound socket, for a protocol other than ours, and its name, to be kept as long as it is served.
+    /// Returns the listener, for use with another protocol, and the guard for the socket's file. Keep the guard for as long as
+    /// the socket is served.
     pub fn into_parts(self) -> (UnixListener, SocketName) {
         (self.listener, self.name)
     }
 
-    /// Serves until the answer is dropped or shut down.
+    /// Starts serving requests in the background, until the returned [`Serving`] is dropped or shut down.
     ///
     /// # Errors
-    /// When no thread can be started.
+    /// Fails if the accept thread cannot be started.
     pub fn serve(self, handler: Arc<dyn Handler>) -> Result<Serving, RpcError> {
         let Server { listener, name } = self;
         let listener = Arc::new(listener);
@@ -127,12 +129,12 @@ impl Server {
 }
 
 impl Serving {
-    /// The socket's path.
+    /// Returns the socket's path.
     pub fn path(&self) -> &Path {
         &self.name.path
     }
 
-    /// Takes no more requests, unlinks the socket and waits [`DRAIN`] at most for those that are being served.
+    /// Stops accepting connections, unlinks the socket, and waits up to [`DRAIN`] for requests in progress.
     pub fn shutdown(self) {
         let slots = self.slots.clone();
         drop(self);
@@ -160,20 +162,21 @@ impl Drop for SocketName {
     }
 }
 
-/// How many connections there are descriptors for: each has one, and another one comes with an ADD.
+/// Returns the number of connections that the file descriptor limit allows. Each needs one descriptor, and a CNI ADD brings a
+/// second one.
 fn room() -> usize {
     let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
     let room = limit.saturating_sub(SPARE_DESCRIPTORS) / 2;
     usize::try_from(room).unwrap_or(MAX_CONNECTIONS).clamp(1, MAX_CONNECTIONS)
 }
 
-/// Locks a folder against others who bind in it, until dropped.
+/// Locks a directory against other processes that bind a socket in it. Dropping the result releases the lock.
 fn lock(folder: &Path) -> Result<Flock<File>, RpcError> {
     let opened = File::open(folder).map_err(file("open", folder))?;
     Flock::lock(opened, FlockArg::LockExclusive).map_err(|(_, errno)| file("lock", folder)(errno.into()))
 }
 
-/// Makes sure that the name is free, or a socket's that nobody answers on.
+/// Checks that `path` does not exist, or is a stale socket that no process listens on.
 fn make_way(path: &Path) -> Result<(), RpcError> {
     match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -191,15 +194,15 @@ fn make_way(path: &Path) -> Result<(), RpcError> {
     };
     match probe() {
         Err(Errno::ECONNREFUSED | Errno::ENOENT) => Ok(()),
-        // EAGAIN: its backlog is full, so somebody has it.
+        // EAGAIN means that the backlog is full, so a process is listening.
         Ok(()) | Err(Errno::EAGAIN) => Err(RpcError::InUse { path: path.into() }),
         Err(errno) => Err(file("connect to", path)(errno.into())),
     }
 }
 
-/// Binds in a folder that only we may enter, and renames: the socket has its mode from the moment it appears.
+/// Binds the socket in a private directory and then renames it to `path`, so that it never appears with the wrong mode.
 fn bind_beside(path: &Path, hidden: &Path) -> Result<Server, RpcError> {
-    // Left by somebody who was stopped half way; we hold the lock.
+    // A process that was killed while binding may have left the directory behind. Removing it is safe under the lock.
     fs::remove_dir_all(hidden).or_else(absent).map_err(file("remove", hidden))?;
     DirBuilder::new().mode(0o700).create(hidden).map_err(file("create", hidden))?;
     let bound = bind_in(hidden, path);
@@ -264,7 +267,7 @@ fn serve(client: Client, handler: &dyn Handler) {
     }
 }
 
-/// The request, or what to tell the client.
+/// Checks the client's credentials and reads its request. On error, returns the failure to send to the client.
 fn request(stream: &UnixStream) -> Result<(Request, Option<OwnedFd>), Failure> {
     let peer = getsockopt(stream, PeerCredentials).map_err(|errno| refusal(errno.to_string()))?;
     if peer.uid() != 0 && peer.uid() != geteuid().as_raw() {
@@ -298,7 +301,7 @@ fn line(answer: &Answer) -> Vec<u8> {
     let too_long = |line: &Vec<u8>| line.len() > MAX_MESSAGE;
     match serde_json::to_vec(answer) {
         Ok(line) if !too_long(&line) => line,
-        // A map with keys that are not text, or more than a client takes; the failure itself is neither.
+        // The response is too long, or has a map with non-string keys. The error that replaces it can always be encoded.
         _ => serde_json::to_vec(&invalid(format!("the response exceeds {MAX_MESSAGE} bytes of JSON")))
             .unwrap_or_default(),
     }

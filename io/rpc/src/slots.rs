@@ -1,9 +1,9 @@
-//! How many connections are served at once, and whether any are to be served at all.
+//! A closable semaphore that limits the number of connections that are served at once.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// A number of slots that connections take and give back.
+/// A fixed number of slots. Each connection holds one while it is served.
 #[derive(Debug)]
 pub(crate) struct Slots {
     state: Mutex<State>,
@@ -17,7 +17,7 @@ struct State {
     closed: bool,
 }
 
-/// A slot; given back when dropped.
+/// A slot that is in use. Dropping it releases the slot.
 pub(crate) struct Slot(Arc<Slots>);
 
 impl Slots {
@@ -25,7 +25,7 @@ impl Slots {
         Slots { state: Mutex::default(), changed: Condvar::new(), most }
     }
 
-    /// Waits for a free slot; None once [`Slots::close`] was called.
+    /// Waits for a free slot. Returns `None` once [`Slots::close`] has been called.
     pub(crate) fn take(self: &Arc<Self>) -> Option<Slot> {
         let full = |state: &mut State| !state.closed && state.taken >= self.most;
         let mut state = self.changed.wait_while(self.lock(), full).unwrap_or_else(PoisonError::into_inner);
@@ -36,13 +36,13 @@ impl Slots {
         Some(Slot(self.clone()))
     }
 
-    /// Gives no more slots.
+    /// Stops handing out slots, and wakes all waiters.
     pub(crate) fn close(&self) {
         self.lock().closed = true;
         self.changed.notify_all();
     }
 
-    /// Waits until all slots are free, `longest` at most.
+    /// Waits until all slots are free, for at most `longest`.
     pub(crate) fn drain(&self, longest: Duration) {
         let busy = |state: &mut State| state.taken > 0;
         drop(self.changed.wait_timeout_while(self.lock(), longest, busy));
@@ -52,7 +52,7 @@ impl Slots {
         self.lock().closed
     }
 
-    /// A thread that panics elsewhere leaves the numbers right, so its poison says nothing.
+    /// Locks the state. Poisoning is ignored, because a panic cannot leave the counters inconsistent.
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -1,4 +1,4 @@
-//! A line over a stream, within a time and a length.
+//! Sends and receives one line over a stream, with a deadline and a length limit.
 
 use std::io::IoSlice;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
@@ -12,28 +12,28 @@ use tartan_api::rpc::MAX_MESSAGE;
 
 use crate::sys;
 
-/// The bytes of a first read, which most lines fit.
+/// Buffer size for the first read, in bytes. Most lines fit in it.
 const FIRST_CHUNK: usize = 4 << 10;
-/// The most bytes of one read.
+/// Maximum number of bytes per read.
 const MAX_CHUNK: usize = 64 << 10;
 
-/// Why a line did not come or go.
+/// An error from sending or receiving a line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WireError {
-    /// The time is over.
+    /// The deadline has passed.
     Timeout,
     /// The line is longer than [`MAX_MESSAGE`].
     Long,
-    /// The stream ended before the line.
+    /// The stream was closed before the line was complete.
     End,
-    /// The kernel refused.
+    /// A system call failed.
     System(Errno),
 }
 
 impl From<Errno> for WireError {
     fn from(errno: Errno) -> Self {
         match errno {
-            // What a socket's timeout looks like (socket(7)).
+            // A socket reports an expired timeout as EAGAIN (socket(7)).
             Errno::EAGAIN => WireError::Timeout,
             Errno::EPIPE | Errno::ECONNRESET => WireError::End,
             other => WireError::System(other),
@@ -41,7 +41,7 @@ impl From<Errno> for WireError {
     }
 }
 
-/// Sends a line; the descriptor goes with its first byte.
+/// Sends a line. The file descriptor, if any, is attached to its first byte.
 pub(crate) fn send(
     stream: &UnixStream,
     line: &[u8],
@@ -69,12 +69,13 @@ pub(crate) fn send(
     Ok(())
 }
 
-/// Receives a line, without its end, and the first descriptor that came along; further ones are closed.
+/// Receives a line. Returns it without the newline, together with the first file descriptor received. Further descriptors are
+/// closed.
 pub(crate) fn receive(
     stream: &UnixStream,
     deadline: Instant,
 ) -> Result<(Vec<u8>, Option<OwnedFd>), WireError> {
-    // A connection that stays idle takes no buffer.
+    // Wait before allocating, so that an idle connection uses no buffer.
     wait_for_bytes(stream, deadline)?;
     let mut line = Vec::new();
     let mut descriptors = Vec::new();
@@ -102,7 +103,7 @@ pub(crate) fn receive(
     }
 }
 
-/// Waits until something can be read, or the stream has ended.
+/// Waits until the stream is readable or closed.
 fn wait_for_bytes(stream: &UnixStream, deadline: Instant) -> Result<(), WireError> {
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
@@ -116,13 +117,13 @@ fn wait_for_bytes(stream: &UnixStream, deadline: Instant) -> Result<(), WireErro
     }
 }
 
-/// Gives the stream what time is left.
+/// Sets the stream's read and write timeouts to the time that remains until `deadline`.
 fn limit(stream: &UnixStream, deadline: Instant) -> Result<(), WireError> {
     let left = deadline.saturating_duration_since(Instant::now());
     if left.is_zero() {
         return Err(WireError::Timeout);
     }
-    // Under a microsecond would be rounded to 0, which means forever.
+    // A timeout under a microsecond would be rounded to 0, which means no timeout.
     let left = Some(left.max(Duration::from_millis(1)));
     let set = stream.set_read_timeout(left).and_then(|()| stream.set_write_timeout(left));
     set.map_err(|error| WireError::System(Errno::from_raw(error.raw_os_error().unwrap_or(0))))

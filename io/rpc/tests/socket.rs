@@ -1,5 +1,5 @@
-//! The agent's socket over real sockets: what arrives, what is refused, and who waits for whom.
-#![allow(clippy::unwrap_used, reason = "a test ends at what it did not expect")]
+//! Tests the RPC server and client over real sockets: delivery, rejected requests, timeouts and shutdown.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::fs;
 use std::io::{Read, Write};
@@ -18,7 +18,7 @@ use tempfile::TempDir;
 
 const SOON: Duration = Duration::from_secs(5);
 
-/// Answers with the file behind the descriptor.
+/// A handler that responds with the device and inode of the received file descriptor.
 struct Echo;
 
 impl Handler for Echo {
@@ -27,7 +27,7 @@ impl Handler for Echo {
     }
 }
 
-/// Reports that it was asked, and answers after this time.
+/// A handler that signals `asked` for each request, and responds after `time`.
 struct Slow {
     asked: mpsc::Sender<()>,
     time: Duration,
@@ -57,10 +57,10 @@ fn served_by(handler: impl Handler + 'static) -> (TempDir, PathBuf, Serving) {
     (folder, path, serving)
 }
 
-/// Sends bytes as they are and reads what comes back.
+/// Sends raw bytes and returns the server's response.
 fn raw(path: &Path, bytes: &[u8]) -> String {
     let mut stream = UnixStream::connect(path).unwrap();
-    // The server may stop reading; what counts is its answer.
+    // Ignore write errors: the server may stop reading, and only its response matters.
     stream.write_all(bytes).ok();
     stream.shutdown(std::net::Shutdown::Write).ok();
     let mut answer = String::new();
@@ -93,7 +93,7 @@ fn further_descriptors_are_closed() {
     let mut answer = String::new();
     stream.read_to_string(&mut answer).unwrap();
     assert!(answer.contains(&identity(&netns).1.to_string()), "{answer}");
-    // The pipe ends only when every copy of its other end is closed.
+    // The pipe reports EOF only after every copy of its write end is closed.
     assert_eq!((&ours).read(&mut [0]).unwrap(), 0);
 }
 
@@ -127,9 +127,9 @@ fn a_slow_client_does_not_hold_up_others_and_is_sent_away() {
     let mut slow = UnixStream::connect(&path).unwrap();
     slow.write_all(b"\"stat").unwrap();
     let started = Instant::now();
-    // Behind the slow one it would be answered too late: that has 10 s.
+    // This call would time out if it had to wait for the slow client, which is allowed 10 s.
     call(&path, &Request::Status, None, SOON).unwrap();
-    // A byte now and then does not win more time.
+    // Sending an occasional byte does not extend the deadline.
     for _ in 0..3 {
         thread::sleep(Duration::from_secs(2));
         slow.write_all(b" ").unwrap();
@@ -194,7 +194,7 @@ fn a_stale_socket_is_replaced() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("s");
     drop(UnixListener::bind(&path).unwrap());
-    // What somebody leaves who is killed while binding.
+    // Simulate the leftovers of a process that was killed while binding.
     fs::create_dir(folder.path().join(".s")).unwrap();
     drop(UnixListener::bind(folder.path().join(".s/s")).unwrap());
     let serving = Server::bind(&path).unwrap().serve(Arc::new(Echo)).unwrap();
@@ -251,7 +251,7 @@ fn shutdown_leaves_a_successors_socket() {
     call(successor.path(), &Request::Status, None, SOON).unwrap();
 }
 
-/// Tells, once it is asked, when its client has hung up.
+/// A handler that reports `is_gone` twice: when the request arrives, and after waiting for the client to disconnect.
 struct Watching(Mutex<mpsc::Sender<bool>>);
 
 impl Handler for Watching {
@@ -275,7 +275,7 @@ fn a_client_that_hangs_up_is_known_to_be_gone() {
     let _serving = Server::bind(&path).unwrap().serve(Arc::new(Watching(Mutex::new(tell)))).unwrap();
     let mut client = UnixStream::connect(&path).unwrap();
     client.write_all(b"\"status\"\n").unwrap();
-    assert!(!told.recv_timeout(SOON).unwrap(), "it waits for its answer");
+    assert!(!told.recv_timeout(SOON).unwrap(), "the client is still connected");
     drop(client);
     assert!(told.recv_timeout(SOON).unwrap());
 }

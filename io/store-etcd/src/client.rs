@@ -1,4 +1,5 @@
-//! One connection to one of the endpoints, calls with a deadline over it, and what was seen of the store's history.
+//! The etcd client. It keeps one connection to one of the endpoints, makes calls with a deadline, and tracks the store's
+//! history to detect a reset or restore.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -21,77 +22,77 @@ use crate::fault::{Fault, NO_USER};
 use crate::history::{Seen, marker_of};
 use crate::wire::{AuthenticateRequest, AuthenticateResponse, TxnRequest, TxnResponse, range};
 
-/// How long a connection may take to come about.
+/// Timeout for establishing a connection.
 const CONNECT: Duration = Duration::from_millis(1500);
-/// How long a call may take, whatever the servers do.
+/// Overall timeout of a call, including retries.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(5);
-/// How long one endpoint may take to answer before another is asked; the last that is asked has until the deadline.
+/// Time that one endpoint has to respond before the next is tried. The last attempt may run until the call's deadline.
 pub(crate) const ATTEMPT: Duration = Duration::from_secs(2);
-/// A server that is silent this long is asked whether it lives; etcd closes connections that ask more often than every
-/// 5 s (`--grpc-keepalive-min-time`).
+/// Idle time after which a keepalive ping is sent. etcd closes connections that ping more often than every 5 s
+/// (`--grpc-keepalive-min-time`).
 const SILENCE: Duration = Duration::from_secs(6);
-/// How long it may take to say so.
+/// Timeout for the reply to a keepalive ping.
 const PING: Duration = Duration::from_secs(3);
-/// The largest answer: a page of a listing with the largest values.
+/// Maximum size of a response in bytes. It must hold a full page of a listing with maximum-size values.
 pub(crate) const LARGEST: usize = 128 << 20;
 
-/// The way to etcd, shared by the store and its watches.
+/// The etcd client that the store and its watches share.
 pub(crate) struct Client {
     pub(crate) url: EtcdUrl,
     files: EtcdFiles,
     access: Lock<Arc<Access>>,
     line: Mutex<Line>,
     seen: Lock<Seen>,
-    /// Tells the watches that the store's history is another.
+    /// Notifies the watches when the store's history has been replaced, for example by a restore from backup.
     epoch: watch::Sender<u64>,
 }
 
-/// What connections are made by: the files as they were last read, and an endpoint for each host of the URL.
+/// The settings for new connections: the secrets as last read from their files, and an endpoint for each host of the URL.
 struct Access {
     secrets: Secrets,
     endpoints: Vec<Endpoint>,
 }
 
-/// The endpoint that is in use, and the connection to it.
+/// The index of the endpoint in use, and the connection to it if one is open.
 #[derive(Default)]
 struct Line {
     at: usize,
     open: Option<Arc<Open>>,
 }
 
-/// A connection.
+/// An open connection to one etcd endpoint.
 pub(crate) struct Open {
     channel: Channel,
     pub(crate) endpoint: String,
     token: Option<MetadataValue<Ascii>>,
-    /// Whether there are a user and a password to log in with.
+    /// True if a user and a password are configured.
     has_login: bool,
 }
 
-/// An answer, and whether an attempt before it may have been carried out as well.
+/// The result of a call. `repeated` is true if an earlier attempt may also have been executed.
 pub(crate) struct Called<T> {
     pub(crate) answer: T,
     pub(crate) repeated: bool,
 }
 
 impl Open {
-    /// For one call.
+    /// Returns a gRPC client for one call on this connection.
     pub(crate) fn grpc(&self) -> Grpc<Channel> {
         Grpc::new(self.channel.clone()).max_decoding_message_size(LARGEST)
     }
 
-    /// Says who asks.
+    /// Adds the auth token, if there is one, to a request's metadata.
     pub(crate) fn sign(&self, metadata: &mut MetadataMap) {
         if let Some(token) = &self.token {
             metadata.insert("token", token.clone());
         }
     }
 
-    /// What a call's status means on this connection.
+    /// Converts the gRPC status of a failed call on this connection to a [`Fault`].
     pub(crate) fn fault(&self, status: &Status) -> Fault {
         let fault = Fault::of_status(&self.endpoint, status);
         match fault {
-            // Authentication was switched on after this connection was made without a token.
+            // Authentication was enabled after this connection was opened without a token.
             Fault::Refused { endpoint, reason } if self.has_login && status.message().contains(NO_USER) => {
                 Fault::LoggedOut { endpoint, reason }
             }
@@ -105,7 +106,7 @@ impl Open {
                 self.token = answer.token.parse().ok();
                 Ok(())
             }
-            // Who is let in without has no use for a token.
+            // etcd has authentication disabled, so no token is needed.
             Err(status)
                 if status.code() == Code::FailedPrecondition && status.message().contains("not enabled") =>
             {
@@ -136,7 +137,7 @@ impl Access {
         Ok(Access { secrets, endpoints })
     }
 
-    /// None without TLS; else whether we have a certificate.
+    /// Returns whether a client certificate is configured, or `None` if TLS is not used.
     fn certificate(&self) -> Option<bool> {
         self.secrets.ca.as_ref().map(|_| self.secrets.identity.is_some())
     }
@@ -155,8 +156,8 @@ impl Client {
         })
     }
 
-    /// A transaction. All that we read and write are transactions: their answers come from a majority, so no state that
-    /// one of them tells is older than what any of them told before.
+    /// Runs a transaction. All reads and writes are transactions because those are linearizable: a majority confirms them, so a
+    /// response is never older than an earlier one.
     pub(crate) async fn txn(&self, txn: TxnRequest, deadline: Instant) -> Result<Called<TxnResponse>, Fault> {
         let floor = self.seen().floor();
         let called: Called<TxnResponse> = self.call("/etcdserverpb.KV/Txn", txn, deadline).await?;
@@ -166,7 +167,8 @@ impl Client {
         Ok(called)
     }
 
-    /// Asks one endpoint after the other until one answers, each once and the first once more.
+    /// Makes a call, trying the endpoints in turn until one responds. Each is tried once, and the first one a second time at
+    /// the end.
     pub(crate) async fn call<Q, R>(
         &self,
         path: &'static str,
@@ -225,7 +227,7 @@ impl Client {
         outcome
     }
 
-    /// The connection there is, or a new one.
+    /// Returns the current connection, or opens a new one.
     pub(crate) async fn open(&self, deadline: Instant) -> Result<Arc<Open>, Fault> {
         let start = Instant::now();
         let late = |endpoint: String| Fault::Late { endpoint, patience: start.elapsed() };
@@ -245,7 +247,7 @@ impl Client {
         }
     }
 
-    /// From now on another endpoint is asked, unless that was seen to already.
+    /// Drops the connection `broken` and switches to the next endpoint, unless another task has already done so.
     pub(crate) async fn leave(&self, broken: &Arc<Open>) {
         let mut line = self.line.lock().await;
         if line.open.as_ref().is_some_and(|open| Arc::ptr_eq(open, broken)) {
@@ -254,8 +256,8 @@ impl Client {
         }
     }
 
-    /// Reads the files again, so that renewed certificates and passwords are used without a restart. While they are being
-    /// replaced, a file may be missing or a key not fit its certificate: then the last ones are used.
+    /// Rereads the secret files, so that renewed certificates and passwords are used without a restart. While the files are
+    /// being replaced, one may be missing or a key may not match its certificate. The previous secrets are used in that case.
     fn access(&self) -> Arc<Access> {
         let mut access = self.access.lock().unwrap_or_else(PoisonError::into_inner);
         if let Ok(secrets) = self.files.read()
@@ -275,7 +277,7 @@ impl Client {
         let late = |patience| Fault::Late { endpoint: host.clone(), patience };
         let channel = timeout(CONNECT, endpoint.connect()).await.map_err(|_| late(CONNECT))?;
         let channel = channel.map_err(|error| match Fault::of_connection(host, &error) {
-            // All that is told of a connection that came about and was ended.
+            // An error without a nested cause is the only sign that the connection was established and then closed.
             fault @ Fault::Broken { .. } if error.source().is_none_or(|cause| cause.source().is_none()) => {
                 fault.broken_off(access.certificate())
             }
@@ -294,7 +296,8 @@ impl Client {
         Ok(open)
     }
 
-    /// What a later release wrote is let be, before anything is written.
+    /// Fails if the store was written in a newer format. This runs before any write, so data from a later release is never
+    /// modified.
     async fn check_format(&self, open: &Open) -> Result<(), Fault> {
         let key = self.url.marker();
         let txn = TxnRequest { success: vec![range(&key, b"")], ..TxnRequest::default() };
@@ -304,12 +307,12 @@ impl Client {
         found.map_or(Ok(()), |found| marker_of(&found).map(drop))
     }
 
-    /// What was seen of the store's history up to now.
+    /// Returns what has been observed of the store's history so far.
     pub(crate) fn seen(&self) -> Seen {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Takes in what tells of the history; wakes the watches if it is another.
+    /// Updates the observed history with `hear`, and wakes the watches if the history has been replaced.
     pub(crate) fn note(&self, hear: impl FnOnce(&mut Seen)) {
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         hear(&mut seen);
@@ -318,48 +321,48 @@ impl Client {
         self.epoch.send_if_modified(|known| std::mem::replace(known, epoch) != epoch);
     }
 
-    /// Tells when the history becomes another.
+    /// Returns a receiver that is notified when the store's history is replaced.
     pub(crate) fn epochs(&self) -> watch::Receiver<u64> {
         self.epoch.subscribe()
     }
 }
 
 impl EtcdUrl {
-    /// Where the store says which it is.
+    /// Returns the key of the marker, which holds the store's identity and format.
     pub(crate) fn marker(&self) -> Vec<u8> {
         format!("{}store", self.prefix).into_bytes()
     }
 
-    /// The key of an entry. Private ones lie behind everything else of ours, so that a watch can leave them out.
+    /// Returns the etcd key of an entry. Private entries sort after all other Tartan keys, so that a watch can exclude them.
     pub(crate) fn entry(&self, key: &str) -> Vec<u8> {
         let folder = if key.starts_with(PRIVATE) { "" } else { "entry/" };
         format!("{}{folder}{key}", self.prefix).into_bytes()
     }
 
-    /// What a watch on entries has to follow: the first key, and the first behind the last.
+    /// Returns the range of etcd keys to watch for the entries under `prefix`: the start and the exclusive end.
     pub(crate) fn watched(&self, prefix: &str) -> (Vec<u8>, Vec<u8>) {
         let all = self.prefix.clone().into_bytes();
         let private = [all.as_slice(), PRIVATE.as_bytes()].concat();
         if prefix.starts_with(PRIVATE) { (private, end_of(&all)) } else { (all, private) }
     }
 
-    /// The key that tells who has a name, whether that one lives or not.
+    /// Returns the key that records the last holder of the lease `name`. The key remains after the lease expires.
     pub(crate) fn holder(&self, name: &str) -> Vec<u8> {
         format!("{}holder/{name}", self.prefix).into_bytes()
     }
 
-    /// The key that is there as long as the holder of a name lives.
+    /// Returns the key that exists only while the lease `name` has not expired.
     pub(crate) fn alive(&self, name: &str) -> Vec<u8> {
         format!("{}alive/{name}", self.prefix).into_bytes()
     }
 }
 
-/// Behind every key that begins so: keys are printable ASCII.
+/// Returns an exclusive upper bound for all keys with this prefix. It relies on keys being printable ASCII.
 pub(crate) fn end_of(prefix: &[u8]) -> Vec<u8> {
     [prefix, b"\x7f"].concat()
 }
 
-/// The key of an entry, as the store calls it.
+/// Converts an etcd key to the store's key for the entry. Returns `None` if it is not a valid entry key.
 pub(crate) fn key_of(url: &EtcdUrl, key: &[u8]) -> Option<String> {
     let private =
         || key.strip_prefix(url.prefix.as_bytes()).filter(|key| key.starts_with(PRIVATE.as_bytes()));
@@ -376,7 +379,7 @@ fn endpoint(url: &EtcdUrl, host: &str, secrets: &Secrets) -> Result<Endpoint, Co
         .tcp_nodelay(true)
         .http2_keep_alive_interval(SILENCE)
         .keep_alive_timeout(PING)
-        // etcd takes pings of a connection without a call for an attack (`enforcementPolicy`, PermitWithoutStream).
+        // etcd treats pings on a connection without an active call as abuse (`enforcementPolicy`, PermitWithoutStream).
         .keep_alive_while_idle(false);
     let Some(ca) = &secrets.ca else { return Ok(endpoint) };
     let mut tls = ClientTlsConfig::new().ca_certificates(certificates(ca));
@@ -388,7 +391,7 @@ fn endpoint(url: &EtcdUrl, host: &str, secrets: &Secrets) -> Result<Endpoint, Co
     })
 }
 
-/// Every certificate of a bundle once.
+/// Splits a PEM bundle into its certificates, without duplicates.
 fn certificates(bundle: &[u8]) -> Vec<Certificate> {
     const END: &str = "-----END CERTIFICATE-----";
     let text = String::from_utf8_lossy(bundle);

@@ -1,4 +1,4 @@
-//! What etcd is reached by: endpoints, certificates, a user. Read and checked before anything is connected to.
+//! The etcd connection settings: endpoints, certificates and user. They are read and validated before connecting.
 
 use std::fmt;
 use std::fs;
@@ -6,70 +6,67 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-/// The port of an endpoint that names none.
+/// The default port of an endpoint.
 const PORT: u16 = 2379;
-/// The most endpoints of a URL.
+/// Maximum number of endpoints in a URL.
 const MAX_ENDPOINTS: usize = 16;
-/// The longest certificate, key or password file: 1 MiB.
+/// Maximum size of a certificate, key or password file: 1 MiB.
 const MAX_FILE: u64 = 1 << 20;
-/// The prefix of our keys in etcd unless the URL names another.
+/// The default prefix of Tartan's keys in etcd.
 const PREFIX: &str = "/tartan/";
 
-/// Where etcd is: `etcd://HOST[:PORT][,HOST[:PORT]…][/PREFIX]`.
+/// An etcd URL: `etcd://HOST[:PORT][,HOST[:PORT]…][/PREFIX]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EtcdUrl {
     pub(crate) endpoints: Vec<String>,
     pub(crate) prefix: String,
 }
 
-/// What is to be proven to each other.
+/// The TLS files and login credentials for etcd.
 #[derive(Debug, Clone, Default)]
 pub struct EtcdFiles {
-    /// The certificates of the authorities that the servers' certificates are of; with them the connection is encrypted.
+    /// The CA bundle that verifies the servers' certificates. Setting it enables TLS.
     pub ca: Option<PathBuf>,
-    /// This client's certificate.
+    /// The client certificate.
     pub cert: Option<PathBuf>,
-    /// Its key.
+    /// The private key of the client certificate.
     pub key: Option<PathBuf>,
-    /// The user.
+    /// The etcd user name.
     pub user: Option<String>,
-    /// The file with the password; a line end at its end is no part of it.
+    /// The file that contains the password. Trailing newlines are ignored.
     pub password: Option<PathBuf>,
 }
 
-/// Why etcd cannot be reached with this configuration, whatever the servers say.
+/// An error in the etcd configuration, found without contacting a server.
 #[derive(Debug, Error)]
 pub enum ConfigError {
-    /// The URL is badly written.
+    /// The URL is invalid.
     #[error("{0:?} is not a valid etcd URL: {1}; expected etcd://HOST:PORT[,HOST:PORT…]")]
     Url(String, &'static str),
-    /// Something goes with something else.
+    /// A setting requires another setting that is missing or unusable.
     #[error("{0}")]
     Incomplete(&'static str),
     /// A file cannot be read.
     #[error("{key}: cannot read {}", path.display())]
     Read {
-        /// The key that names it.
+        /// The configuration key that names the file.
         key: &'static str,
-        /// The file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: std::io::Error,
     },
-    /// A file is not what it should be.
+    /// A file has invalid contents.
     #[error("{key}: {} {reason}", path.display())]
     Wrong {
-        /// The key that names it.
+        /// The configuration key that names the file.
         key: &'static str,
-        /// The file.
         path: PathBuf,
-        /// Why not.
+        /// What is wrong with the file.
         reason: String,
     },
 }
 
-/// Certificates and a password as they were read.
+/// The certificates, key and login credentials, as read from their files.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Secrets {
     pub(crate) ca: Option<Vec<u8>>,
@@ -77,7 +74,7 @@ pub(crate) struct Secrets {
     pub(crate) login: Option<(String, String)>,
 }
 
-/// Never what is secret.
+/// Omits the key and the password.
 impl fmt::Debug for Secrets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let user = self.login.as_ref().map(|(user, _)| user);
@@ -89,7 +86,7 @@ impl fmt::Debug for Secrets {
 }
 
 impl EtcdUrl {
-    /// The servers, each as `HOST:PORT`.
+    /// Returns the servers, each as `HOST:PORT`.
     pub fn endpoints(&self) -> &[String] {
         &self.endpoints
     }
@@ -133,7 +130,8 @@ impl fmt::Display for EtcdUrl {
     }
 }
 
-/// `host:port` with the port that is usual; IPv6 addresses in brackets.
+/// Normalizes an endpoint to `host:port`, adding the default port if needed. IPv6 addresses must be in brackets. Returns `None`
+/// if the endpoint is invalid.
 fn endpoint(text: &str) -> Option<String> {
     let (host, port) = match text.rsplit_once(':') {
         Some((host, port)) if !port.ends_with(']') => (host, port.parse().ok().filter(|port| *port > 0)?),
@@ -151,7 +149,7 @@ fn endpoint(text: &str) -> Option<String> {
 }
 
 impl EtcdFiles {
-    /// Reads the files.
+    /// Reads and validates the files.
     pub(crate) fn read(&self) -> Result<Secrets, ConfigError> {
         let ca = self.ca.as_deref().map(|path| pem("etcd_ca", path, "CERTIFICATE")).transpose()?;
         let identity = match (&self.cert, &self.key) {

@@ -1,4 +1,4 @@
-//! What goes wrong between us and etcd, in words for a person.
+//! Errors from talking to etcd, with messages that tell the user what to do.
 
 use std::error::Error;
 use std::time::Duration;
@@ -9,50 +9,50 @@ use tonic::{Code, Status};
 
 use crate::config::EtcdUrl;
 
-/// What etcd says to a call without a token when it wants one.
+/// Part of etcd's error message for a call that lacks a required auth token.
 pub(crate) const NO_USER: &str = "user name is empty";
 
-/// Why etcd did not do what it was asked.
+/// The reason why a call to etcd failed.
 #[derive(Debug, Clone, Error)]
 pub(crate) enum Fault {
-    /// No connection, or it broke.
+    /// The connection could not be established, or it broke.
     #[error("cannot reach etcd at {endpoint}: {reason}")]
     Broken { endpoint: String, reason: String },
-    /// No answer.
+    /// The endpoint did not respond in time.
     #[error("etcd at {endpoint} does not answer within {:.1} s", patience.as_secs_f64())]
     Late { endpoint: String, patience: Duration },
-    /// Another connection, with a new token, may help.
+    /// etcd rejected the auth token. A new connection with a new token may succeed.
     #[error("etcd at {endpoint} rejected the auth token: {reason}")]
     LoggedOut { endpoint: String, reason: String },
-    /// It answers, and says no.
+    /// etcd responded with an error, for example failed authentication or a full database.
     #[error("etcd at {endpoint} refused the request: {reason}")]
     Refused { endpoint: String, reason: String },
-    /// It says no to what was asked, not to who asks: it may carry out another call.
+    /// etcd rejected this particular request, because of its size or a missing permission. Other requests may still succeed.
     #[error("etcd at {endpoint} refused the request: {reason}")]
     Denied { endpoint: String, reason: String },
-    /// A release after this one wrote there.
+    /// The data in etcd was written by a newer release of Tartan.
     #[error(
         "the data in etcd has format {found}, this release supports {known}; run the release that wrote it"
     )]
     Newer { found: u32, known: u32 },
-    /// What is kept there is not ours, or spoilt.
+    /// A key in etcd holds data that is corrupt or not Tartan's.
     #[error("{key} in etcd is invalid: {reason}; choose another prefix, or delete the key")]
     Spoilt { key: String, reason: String },
-    /// Pages of one listing do not fit together any more.
+    /// The requested revision was compacted, so a paginated listing cannot continue.
     #[error("etcd compacted the revision that is being listed")]
     Forgotten,
-    /// The thread behind the client has ended.
+    /// The client's runtime thread has stopped.
     #[error("the etcd client has stopped")]
     Ended,
 }
 
 impl Fault {
-    /// Whether another endpoint, or a new connection, may help.
+    /// Returns true if a retry on another endpoint or a new connection may succeed.
     pub(crate) fn may_pass(&self) -> bool {
         matches!(self, Fault::Broken { .. } | Fault::Late { .. } | Fault::LoggedOut { .. })
     }
 
-    /// What a call's status means.
+    /// Converts the gRPC status of a failed call to a fault.
     pub(crate) fn of_status(endpoint: &str, status: &Status) -> Fault {
         let endpoint = endpoint.to_owned();
         let text = status.message();
@@ -61,7 +61,7 @@ impl Fault {
             return Fault::LoggedOut { endpoint, reason: text.into() };
         }
         match status.code() {
-            // Other members can do it (codes.Unavailable up to etcd 3.5).
+            // A learner cannot serve the call, but other members can. Up to etcd 3.5, the code was `Unavailable`.
             Code::FailedPrecondition if text.contains("not supported for learner") => {
                 Fault::Broken { endpoint, reason: "this member is a learner".into() }
             }
@@ -80,7 +80,7 @@ impl Fault {
                 let reason = format!("{text}; grant etcd_user readwrite on Tartan's prefix");
                 Fault::Denied { endpoint, reason }
             }
-            // The limit of etcd itself, and that of its gRPC server, which is 512 KiB higher (`grpcOverheadBytes`).
+            // The request exceeds etcd's own limit, or that of its gRPC server, which is 512 KiB higher (`grpcOverheadBytes`).
             Code::InvalidArgument | Code::ResourceExhausted
                 if text.contains("request is too large") || text.contains("message larger than max") =>
             {
@@ -99,9 +99,11 @@ impl Fault {
         }
     }
 
-    /// With TLS 1.3 a server looks at the client's certificate when the client takes itself to be connected (RFC 8446,
-    /// section 4.4), and its reason is lost with the connection.
-    /// A server that speaks TLS just hangs up on who does not. `certificate`: None without TLS, else whether we have one.
+    /// Adds a TLS hint to the error for a connection that the server closed. With TLS 1.3, the server checks the client
+    /// certificate after the client considers itself connected (RFC 8446, section 4.4), so the reason for a rejection is lost.
+    /// A TLS server also simply disconnects a plaintext client.
+    ///
+    /// `certificate` is `None` without TLS, and otherwise says whether a client certificate is configured.
     pub(crate) fn broken_off(self, certificate: Option<bool>) -> Fault {
         let Fault::Broken { endpoint, reason } = self else { return self };
         let hint = match certificate {
@@ -114,18 +116,18 @@ impl Fault {
         Fault::Broken { endpoint, reason: format!("it closed the connection: {hint} ({reason})") }
     }
 
-    /// Why there is no connection.
+    /// Converts a connection error to a fault.
     pub(crate) fn of_connection(endpoint: &str, error: &(dyn Error + 'static)) -> Fault {
         Fault::Broken { endpoint: endpoint.into(), reason: explained(&chain(error)) }
     }
 }
 
-/// What the callers of the store are told.
+/// Wraps a fault in the [`StoreError::Unavailable`] that callers of the store receive.
 pub(crate) fn unavailable(url: &EtcdUrl, fault: Fault) -> StoreError {
     StoreError::Unavailable { store: url.to_string(), source: Box::new(fault) }
 }
 
-/// An error with all that is behind it; each text once.
+/// Formats an error with its chain of causes, omitting repeated messages.
 fn chain(error: &(dyn Error + 'static)) -> String {
     let mut texts: Vec<String> = Vec::new();
     let mut next = Some(error);
@@ -139,7 +141,7 @@ fn chain(error: &(dyn Error + 'static)) -> String {
     texts.join(": ")
 }
 
-/// The text, and what to do where the cause is known.
+/// Returns the error text, with advice added if the cause is recognized.
 fn explained(text: &str) -> String {
     // The layers of the gRPC client add nothing to what the operating system reports.
     if let Some((_, cause)) = text.rsplit_once("tcp connect error: ") {
@@ -178,7 +180,7 @@ mod tests {
 
     #[test]
     fn a_learner_sends_the_caller_to_another_member() {
-        // As etcd 3.6 and 3.5 answer (api/v3rpc/rpctypes/error.go).
+        // The status codes that etcd 3.6 and 3.5 return (api/v3rpc/rpctypes/error.go).
         for code in [Code::FailedPrecondition, Code::Unavailable] {
             let status = Status::new(code, "etcdserver: rpc not supported for learner");
             assert!(Fault::of_status("a", &status).may_pass(), "{code}");

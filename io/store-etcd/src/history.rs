@@ -1,11 +1,12 @@
-//! Whether what etcd tells goes on from what it told before, or is another store's, or an earlier state of the same.
+//! Detects when etcd's history has been replaced: by a different store, or by an earlier state of the same store.
 //!
-//! Four signs, none of which is enough by itself: a mark that the first agent leaves in an empty store (a wiped cluster that
-//! is made with the same flags has the same cluster id), the cluster's id, the revision, and the term that each member tells,
-//! which never go back as long as the data is the same (a restored snapshot has the mark of before).
+//! Four indicators are checked, because none is sufficient alone. The first is a marker that the first agent writes to an empty
+//! store. It is needed because a wiped cluster that is recreated with the same flags keeps its cluster ID. The second is the
+//! cluster ID. The other two are the revision and each member's Raft term, which never decrease within one history. They are
+//! needed because a restored snapshot keeps the old marker.
 //!
-//! Terms are compared by member: a member tells that of the last entry that it applied, which after it has caught up by a
-//! snapshot is an old one until the next write (`setTerm` in etcd's `server.go`).
+//! Raft terms are compared per member. A member reports the term of the last entry that it applied, and after catching up from
+//! a snapshot, that term is stale until the next write (`setTerm` in etcd's `server.go`).
 
 use std::collections::BTreeMap;
 
@@ -15,29 +16,29 @@ use tartan_store::History;
 use crate::fault::Fault;
 use crate::wire::{Header, KeyValue};
 
-/// The format of what we keep in etcd (decision 5).
+/// Version of the format of Tartan's data in etcd (decision 5).
 pub(crate) const FORMAT: u32 = 1;
 
-/// The mark of a store.
+/// The value of the marker key: the data format, and a random ID that identifies the store.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Marker {
     pub(crate) format: u32,
     pub(crate) id: String,
 }
 
-/// What was seen of a store's history.
+/// What the client has observed of the store's history.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Seen {
     cluster: u64,
-    /// By member.
+    /// The highest Raft term reported by each member, keyed by member ID.
     terms: BTreeMap<u64, u64>,
     revision: i64,
     store: Option<String>,
-    /// How often the history became another.
+    /// Number of times that the history was found to be replaced.
     pub(crate) epoch: u64,
 }
 
-/// What no later answer may fall below.
+/// The lowest revision and Raft terms that a later response may report if the history is unchanged.
 #[derive(Debug, Clone)]
 pub(crate) struct Floor {
     terms: BTreeMap<u64, u64>,
@@ -46,15 +47,16 @@ pub(crate) struct Floor {
 }
 
 impl Seen {
-    /// What an answer to a question that is asked now must not fall below. Answers overtake each other, so it is taken
-    /// before the question is sent.
+    /// Returns the lower bounds for the response to a request that is sent now. Call this before sending, because responses can
+    /// arrive out of order.
     pub(crate) fn floor(&self) -> Floor {
         Floor { terms: self.terms.clone(), revision: self.revision, epoch: self.epoch }
     }
 
-    /// Takes in the header of an answer from the majority.
+    /// Records the header of a linearizable response. Starts a new epoch if the cluster ID changed, or if the revision or term
+    /// is below `floor`.
     pub(crate) fn hear(&mut self, header: Header, floor: &Floor) {
-        // Asked before the change was seen, it may be an answer of either history.
+        // The request was sent before the history was found replaced, so the response could belong to either history.
         if floor.epoch != self.epoch {
             return;
         }
@@ -71,7 +73,7 @@ impl Seen {
         *term = header.raft_term.max(*term);
     }
 
-    /// Takes in the mark that was found.
+    /// Records the store ID from the marker. Starts a new epoch if the ID has changed.
     pub(crate) fn find(&mut self, store: &str) {
         if self.store.as_deref().is_some_and(|known| known != store) {
             self.epoch += 1;
@@ -79,20 +81,20 @@ impl Seen {
         self.store = Some(store.to_owned());
     }
 
-    /// Takes in that there is no mark.
+    /// Records that the marker is missing. Starts a new epoch if there was one before.
     pub(crate) fn miss(&mut self) {
         if self.store.take().is_some() {
             self.epoch += 1;
         }
     }
 
-    /// For those who list.
+    /// Returns the identity of the current history, which is attached to listings.
     pub(crate) fn history(&self) -> History {
         History { store: self.store.clone().unwrap_or_default(), epoch: self.epoch }
     }
 }
 
-/// Reads the mark; refuses what a later release wrote.
+/// Parses the marker. Fails if it is invalid or has the format of a later release.
 pub(crate) fn marker_of(entry: &KeyValue) -> Result<Marker, Fault> {
     let key = || String::from_utf8_lossy(&entry.key).into_owned();
     let marker: Marker = serde_json::from_slice(&entry.value)
@@ -131,7 +133,7 @@ mod tests {
         seen.hear(header(1, 8, 2), &second);
         seen.hear(header(1, 7, 2), &first);
         assert_eq!(seen.epoch, 0);
-        assert_eq!(heard(&mut seen, header(1, 7, 2)), 1, "asked after 8 was told");
+        assert_eq!(heard(&mut seen, header(1, 7, 2)), 1, "this request was sent after revision 8 was seen");
     }
 
     #[test]
@@ -144,7 +146,7 @@ mod tests {
         assert_eq!(
             heard(&mut seen, Header { member_id: 2, ..header(1, 9, 1) }),
             1,
-            "it was told 2 by it before"
+            "this member reported term 2 before"
         );
     }
 
@@ -154,7 +156,7 @@ mod tests {
             let mut seen = Seen::default();
             heard(&mut seen, header(1, 9, 3));
             assert_eq!(heard(&mut seen, other), 1, "{other:?}");
-            assert_eq!(heard(&mut seen, other), 1, "{other:?} is what there is from now on");
+            assert_eq!(heard(&mut seen, other), 1, "{other:?} is the new baseline");
         }
         let mut seen = Seen::default();
         seen.find("a");

@@ -1,8 +1,9 @@
-//! Names held for a while.
+//! Named leases, built on etcd's leases.
 //!
-//! A name has two keys: `holder/NAME` says who took it last, and stays; `alive/NAME` hangs on a lease of etcd's and goes with
-//! it. So a lease that is over is told from one that was released, and whoever held it may go on unless another came. Both
-//! lie beside the entries: whoever watches those is not woken. Keeping a lease alive changes no key at all.
+//! Each name has two keys. `holder/NAME` records the last holder and outlives expiry. `alive/NAME` is attached to an etcd lease
+//! and disappears when that expires. This distinguishes an expired lease from a released one, so the holder can resume unless
+//! another has taken the name. Both keys are outside `entry/`, so watches on entries are not woken. Keeping a lease alive
+//! changes no key.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,25 +21,25 @@ use crate::wire::{
     KeyValue, LeaseGrantRequest, LeaseRequest, LeaseResponse, TxnRequest, delete, last_changed, put, range,
 };
 
-/// The longest term that is asked of etcd; it allows 9,000,000,000 s.
+/// Maximum lease TTL that is requested from etcd, which allows 9,000,000,000 s.
 const LONGEST: Duration = Duration::from_secs(1 << 32);
 
-/// What stands under both keys.
+/// The value that is stored under a lease's `holder/` and `alive/` keys.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Held {
     holder: String,
-    /// Milliseconds.
+    /// The lease's TTL in milliseconds.
     term: u64,
 }
 
-/// A name as it was found.
+/// The state of a named lease, as read from etcd.
 #[derive(Default)]
 struct Found {
     holder: Option<Held>,
-    /// When the two keys were last changed; 0 for one that is not there.
+    /// The revisions at which the two keys were last modified, or 0 for a missing key.
     holder_revision: i64,
     alive_revision: i64,
-    /// etcd's lease, 0 for none.
+    /// The ID of the etcd lease, or 0 if there is none.
     lease: i64,
 }
 
@@ -64,7 +65,7 @@ pub(crate) async fn take(
         let found = find(client, name, deadline).await?;
         if found.lives() && !found.is(holder) && !force {
             let left = time_left(client, found.lease, deadline).await?;
-            // It ended while it was asked for.
+            // If the lease expired between the two queries, pause and try again.
             let Some(expires_in) = left else {
                 pause(deadline).await?;
                 continue;
@@ -104,7 +105,7 @@ pub(crate) async fn release(client: &Client, name: &str, holder: &str) -> Result
     }
     let (held, alive) = (client.url.holder(name), client.url.alive(name));
     let txn = TxnRequest {
-        // Only what this holder took: who took it meanwhile changed it.
+        // Delete only if the holder key is unchanged, which means that no other holder has taken the lease.
         compare: vec![last_changed(&held, found.holder_revision)],
         success: vec![delete(&held), delete(&alive)],
         failure: vec![],
@@ -114,7 +115,8 @@ pub(crate) async fn release(client: &Client, name: &str, holder: &str) -> Result
     Ok(())
 }
 
-/// Who has a name, whether that one lives or not, and when that last changed; 0 if nobody has it.
+/// Returns the holder of a lease, even if it has expired, and the revision at which the holder key last changed (0 if there is
+/// no holder).
 pub(crate) async fn holder(
     client: &Client,
     name: &str,
@@ -141,14 +143,14 @@ pub(crate) async fn all(client: &Client, deadline: Instant) -> Result<Vec<Lease>
         alive.iter().filter_map(|found| Some((name(found, &alive_prefix)?, held(found)?.term))).collect();
     let lease = |found: &KeyValue| {
         let (name, held) = (name(found, &holder_prefix)?, held(found)?);
-        // How far each term has run would be a question for each; that it runs is known.
+        // Report the full TTL of a live lease, because the remaining time would need one query per lease.
         let expires_in = alive.get(&name).copied().map(Duration::from_millis);
         Some(Lease { name, holder: held.holder, expires_in })
     };
     Ok(holders.iter().filter_map(lease).collect())
 }
 
-/// Keeps what is held alive, or takes it anew; false if somebody changed it meanwhile.
+/// Keeps the holder's lease alive, or acquires it again. Returns false if another client changed it since `found` was read.
 async fn hold(
     client: &Client,
     name: &str,
@@ -170,7 +172,7 @@ async fn hold(
         .await?
         .answer;
     let (held, alive) = (client.url.holder(name), client.url.alive(name));
-    // etcd gives at least one and a half times its election timeout (`minLeaseTTL`).
+    // etcd grants a TTL of at least 1.5 times its election timeout (`minLeaseTTL`).
     let given = u64::try_from(granted.ttl).unwrap_or_default().saturating_mul(1000).max(mine.term);
     let given = serde_json::to_vec(&Held { term: given, ..mine.clone() }).unwrap_or_default();
     let mut success = vec![put(&alive, &given, granted.id)];
@@ -186,15 +188,16 @@ async fn hold(
     let mut succeeded = matches!(&done, Ok(called) if called.answer.succeeded);
     let mut unused = if succeeded { found.lease } else { granted.id };
     if !succeeded {
-        // The answer of an attempt may be lost although it went through: then the name hangs on the new lease.
+        // The transaction may have succeeded although its response was lost. In that case the `alive/` key is attached to the
+        // new lease.
         match find(client, name, deadline).await {
             Ok(now) if now.lease == granted.id => (succeeded, unused) = (true, found.lease),
             Ok(_) => {}
-            // Nobody knows: it ends by itself.
+            // The outcome is unknown, so revoke nothing. An unused lease expires by itself.
             Err(_) => unused = 0,
         }
     }
-    // A lease that nothing hangs on would only wait for its end.
+    // Revoke the etcd lease that no key is attached to, instead of letting it expire.
     revoke(client, unused, deadline).await;
     if succeeded { Ok(true) } else { done.map(|called| called.answer.succeeded) }
 }
@@ -216,7 +219,7 @@ fn held(found: &KeyValue) -> Option<Held> {
     serde_json::from_slice(&found.value).ok()
 }
 
-/// False if etcd has no such lease any more.
+/// Refreshes an etcd lease. Returns false if the lease no longer exists.
 async fn keep_alive(client: &Client, id: i64, deadline: Instant) -> Result<bool, Fault> {
     if id == 0 {
         return Ok(false);
@@ -242,14 +245,14 @@ async fn keep_alive(client: &Client, id: i64, deadline: Instant) -> Result<bool,
     outcome
 }
 
-/// None if it is over.
+/// Returns the remaining time of an etcd lease, or `None` if it has expired.
 async fn time_left(client: &Client, id: i64, deadline: Instant) -> Result<Option<Duration>, Fault> {
     let path = "/etcdserverpb.Lease/LeaseTimeToLive";
     let answer: LeaseResponse = client.call(path, LeaseRequest { id }, deadline).await?.answer;
     Ok(u64::try_from(answer.ttl).ok().filter(|seconds| *seconds > 0).map(Duration::from_secs))
 }
 
-/// Ends a lease of etcd's that is not needed any more; if that fails it ends by itself.
+/// Revokes an etcd lease that is no longer needed. Errors are ignored, because the lease expires anyway.
 async fn revoke(client: &Client, id: i64, deadline: Instant) {
     if id != 0 {
         let ended: Result<_, Fault> = client

@@ -1,8 +1,8 @@
-//! The store on etcd: [`tartan_store::Store`] over the v3 API, by a thin client of our own (decision 8).
+//! The etcd backend: implements [`tartan_store::Store`] over the v3 API with a small client of its own (decision 8).
 //!
-//! Everything of ours is below one prefix: `entry/…` the entries, `holder/…` and `alive/…` the leases, `store` a mark that
-//! tells this store from another. The trait is synchronous; a thread with a runtime of its own does the talking, so nobody
-//! else needs one. Every call has a deadline and goes to the next endpoint when one does not answer.
+//! All of Tartan's keys share one prefix. Below it, `entry/…` holds the entries, `holder/…` and `alive/…` hold the leases, and
+//! `store` is a marker that identifies this store. The trait is synchronous: a dedicated thread runs the async runtime, so
+//! callers need none. Every call has a deadline, and moves to the next endpoint if one does not respond.
 
 mod client;
 mod config;

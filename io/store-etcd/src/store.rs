@@ -1,4 +1,4 @@
-//! The driver: every verb of the store as one transaction.
+//! The [`Store`] implementation, which maps each store operation to etcd transactions.
 
 use std::fmt;
 use std::future::Future;
@@ -23,33 +23,32 @@ use crate::wire::{
     last_changed, put, range, signed, unsigned,
 };
 
-/// How long a listing may take for each of its pages.
+/// Timeout for each page of a listing.
 const PAGE_DEADLINE: Duration = Duration::from_secs(20);
-/// Who only wants to know who is alive does not wait long for it.
+/// Timeout for listing the leases. It is short, because callers only use the result to see which holders are alive.
 const GLANCE: Duration = Duration::from_secs(3);
-/// Entries of one page.
+/// Number of entries per page of a listing.
 const PAGE: i64 = 100;
 
-/// A store on etcd, for the agents of many machines.
+/// A store backed by etcd, which agents on many machines can share.
 #[derive(Clone)]
 pub struct Etcd {
     client: Arc<Client>,
     runtime: Arc<Runtime>,
 }
 
-/// What a change was answered: where it happened, or what was there instead.
+/// The outcome of a conditional write: the response if it was applied, or the existing entry if the condition failed.
 enum Changed {
     Done { answer: TxnResponse, repeated: bool },
     Not { found: Option<KeyValue>, repeated: bool, revision: Revision },
 }
 
 impl Etcd {
-    /// Reads the certificates and the password, and starts the thread that will talk to etcd. Nothing is connected to
-    /// yet: that the servers cannot be reached is told by each call, so whoever opens the store may wait for them.
-    /// The files are read again for each connection.
+    /// Reads the certificates and the password, and starts the thread that talks to etcd. Does not connect yet: each call
+    /// reports unreachable servers, so the caller can wait for them. The files are reread for each new connection.
     ///
     /// # Errors
-    /// [`ConfigError`] when no server can be reached like this.
+    /// Returns [`ConfigError`] if the configuration is unusable or the thread cannot be started.
     pub fn open(url: EtcdUrl, files: &EtcdFiles) -> Result<Etcd, ConfigError> {
         let client = Arc::new(Client::new(url, files)?);
         let runtime = Runtime::start("store-etcd").map_err(|_| {
@@ -58,7 +57,7 @@ impl Etcd {
         Ok(Etcd { client, runtime: Arc::new(runtime) })
     }
 
-    /// Does something on the runtime's thread and waits for it.
+    /// Runs `work` on the runtime's thread, and blocks until it finishes.
     fn wait<T, F>(&self, work: impl FnOnce(Arc<Client>) -> F) -> Result<T, StoreError>
     where
         T: Send + 'static,
@@ -75,7 +74,8 @@ impl Etcd {
         self.runtime.wait(work(Arc::clone(&self.client))).unwrap_or(Err(Fault::Ended))
     }
 
-    /// Changes a key, as the holder of a lease if there is one. A holder's key changes only when another takes the lease.
+    /// Applies `op` to a key if `expect` is met. If `holder` is given, the write also requires that no other holder has taken
+    /// the lease. Renewals do not interfere, because they leave the lease's holder key unchanged.
     fn change(
         &self,
         holder: Option<Holder<'_>>,
@@ -111,14 +111,15 @@ impl Etcd {
             let revision = unsigned(answer.revision());
             let mut ranges = answer.ranges().map(|range| range.kvs.into_iter().next());
             let (found, holder_now) = (ranges.next().flatten(), ranges.next().flatten());
-            // Unless the lease was taken just now: then it has to be looked at again.
+            // Report the conflict, unless the lease's holder key has just changed. In that case, check the holder again and
+            // retry.
             if held.is_none_or(|(_, at)| holder_now.map_or(0, |found| found.mod_revision) == at) {
                 return Ok(Changed::Not { found, repeated, revision });
             }
         }
     }
 
-    /// The key that tells who has a lease, and when it was last changed.
+    /// Returns the lease's holder key and the revision of its last change. Fails if another holder has the lease.
     fn check_holder(&self, holder: Holder<'_>) -> Result<(Vec<u8>, i64), StoreError> {
         let lease = holder.lease.to_owned();
         let deadline = Instant::now() + DEADLINE;
@@ -139,11 +140,11 @@ impl Etcd {
     ) -> Result<Revision, StoreError> {
         check_key(key)?;
         check_value(key, value)?;
-        // A majority has it on its disks before it is acknowledged: there is nothing less to have.
+        // No durability level is needed: etcd always writes to the disks of a majority before it acknowledges.
         let op = put(&self.client.url.entry(key), value, 0);
         match self.change(holder, key, expect, &op)? {
             Changed::Done { answer, .. } => Ok(unsigned(answer.revision())),
-            // It was us: the answer to an earlier attempt was lost.
+            // The existing value is ours: an earlier attempt succeeded, but its response was lost.
             Changed::Not { found: Some(found), repeated: true, .. } if found.value == value => {
                 Ok(unsigned(found.mod_revision))
             }
@@ -164,7 +165,7 @@ impl Etcd {
                     .responses
                     .iter()
                     .any(|op| matches!(&op.response, Some(Response::Delete(deleted)) if deleted.deleted > 0));
-                // It was us: the answer to an earlier attempt was lost.
+                // After a retry, assume that the earlier attempt deleted the key and its response was lost.
                 Ok((is_deleted || repeated).then(|| unsigned(answer.revision())))
             }
             Changed::Not { found: None, repeated: true, revision } => Ok(Some(revision)),
@@ -255,14 +256,15 @@ impl Store for Etcd {
     }
 }
 
-/// Only where, never by what proof.
+/// Prints only the URL, never the credentials.
 impl fmt::Debug for Etcd {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Etcd").field(&self.client.url).finish()
     }
 }
 
-/// Everything below a prefix as it was at one revision, in pages; and the mark of the store at that revision.
+/// Lists all entries under a prefix at one revision, page by page. The store's marker is read at the same revision, and is
+/// created first if it is missing.
 async fn list(client: Arc<Client>, prefix: Vec<u8>) -> Result<Listing, Fault> {
     loop {
         let key = client.url.marker();
@@ -293,7 +295,7 @@ async fn list(client: Arc<Client>, prefix: Vec<u8>) -> Result<Listing, Fault> {
     }
 }
 
-/// Leaves a mark in a store that has none.
+/// Writes a marker with a random ID, unless the store already has one.
 async fn mark(client: &Client) -> Result<(), Fault> {
     let key = client.url.marker();
     let spoilt = |reason: String| Fault::Spoilt { key: String::from_utf8_lossy(&key).into_owned(), reason };
@@ -320,7 +322,7 @@ fn one_range(answer: TxnResponse) -> RangeResponse {
     answer.ranges().next().unwrap_or_default()
 }
 
-/// What etcd has under one of our keys; others have no business there, and keys that we would not write are passed over.
+/// Converts an etcd key-value pair to an entry. Returns `None` for a key that Tartan would not write.
 pub(crate) fn entry(url: &EtcdUrl, found: KeyValue) -> Option<Entry> {
     let revision = unsigned(found.mod_revision);
     key_of(url, &found.key).map(|key| Entry { key, value: found.value, revision })

@@ -1,4 +1,4 @@
-//! Watching: a task that follows one stream after the other, and the descriptor that tells of it.
+//! Watches on etcd. A task follows the watch stream, reopens it when it breaks, and signals changes through an eventfd.
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -20,7 +20,7 @@ use crate::fault::{Fault, unavailable};
 use crate::history::{Seen, marker_of};
 use crate::wire::{Event, TxnRequest, WatchCreate, WatchRequest, WatchResponse, range, signed, unsigned};
 
-/// How long until a stream that broke is begun again; longer after each that breaks, up to a second.
+/// Initial delay before a broken stream is reopened. It doubles after each failure in a row, up to one second.
 const PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
@@ -29,11 +29,11 @@ pub(crate) struct EtcdWatch {
     shared: Arc<Shared>,
     task: tokio::task::AbortHandle,
     client: Arc<Client>,
-    /// The thread that the task is on lives as long as this.
+    /// Keeps the runtime thread that runs the task alive.
     _runtime: Arc<Runtime>,
 }
 
-/// What the task tells the watch.
+/// State that the task shares with the watch. The task signals the eventfd after each update.
 struct Shared {
     bell: EventFd,
     told: Mutex<Told>,
@@ -41,18 +41,18 @@ struct Shared {
 
 #[derive(Default)]
 struct Told {
-    /// The last change of each key since somebody looked.
+    /// The latest change of each key since changes were last fetched.
     changes: BTreeMap<String, Change>,
-    /// Why there is no stream now, if there is none.
+    /// The error that ended the stream. `None` while a stream is open.
     fault: Option<Fault>,
-    /// What went on is not known any more.
+    /// True if changes were lost, so that the caller must list again.
     compacted: bool,
 }
 
-/// Why a stream is over.
+/// The reason why a watch stream ended.
 enum End {
     Broken(Fault),
-    /// etcd has forgotten what came after the last change, or it is another store.
+    /// etcd has compacted the revisions after the last delivered change, or the store's history was replaced.
     Compacted,
 }
 
@@ -68,14 +68,14 @@ impl From<Fault> for End {
 type Begun = oneshot::Receiver<Result<(), Fault>>;
 
 impl EtcdWatch {
-    /// The watch, and what tells when its first stream has begun.
+    /// Starts a watch. Also returns a receiver that reports when the first stream has been established.
     pub(crate) fn start(
         client: &Arc<Client>,
         runtime: &Arc<Runtime>,
         prefix: &str,
         after: Revision,
     ) -> Result<(EtcdWatch, Begun), Fault> {
-        // It has rung once already.
+        // The eventfd starts out readable, so that the caller checks for changes once.
         let bell = EventFd::from_value_and_flags(1, EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)
             .map_err(|errno| Fault::Broken { endpoint: "the watch".into(), reason: errno.to_string() })?;
         let shared = Arc::new(Shared { bell, told: Mutex::default() });
@@ -96,7 +96,7 @@ impl EtcdWatch {
 
 impl Watch for EtcdWatch {
     fn changes(&mut self) -> Result<Vec<Change>, StoreError> {
-        // Nothing to read means that it has not rung, which is as good.
+        // Reset the eventfd. The read fails if it was not signaled, which is harmless.
         let _ = self.shared.bell.read();
         let mut told = self.shared.told();
         if told.compacted {
@@ -130,21 +130,21 @@ impl Shared {
 
     fn tell(&self, tell: impl FnOnce(&mut Told)) {
         tell(&mut self.told());
-        // It only fails to ring when it has rung 2^64 times unheard.
+        // The write fails only if the eventfd's 64-bit counter overflows.
         let _ = self.bell.write(1);
     }
 }
 
-/// The task.
+/// The background task that reads the watch stream.
 struct Follower {
     client: Arc<Client>,
     shared: Arc<Shared>,
     prefix: String,
-    /// Everything up to here was told.
+    /// The revision up to which all changes have been delivered.
     last: i64,
-    /// The history that it was told of.
+    /// The history epoch in which the watch started.
     epoch: u64,
-    /// Who waits for the first stream.
+    /// Notifies the caller that waits for the first stream to be established.
     begun: Option<oneshot::Sender<Result<(), Fault>>>,
 }
 
@@ -174,12 +174,12 @@ impl Follower {
 
     fn tell_begun(&mut self, outcome: Result<(), Fault>) {
         if let Some(begun) = self.begun.take() {
-            // Who does not wait any more has given up.
+            // Sending fails only if the caller has stopped waiting.
             let _ = begun.send(outcome);
         }
     }
 
-    /// Follows one stream to its end.
+    /// Opens a watch stream and reads it until it ends.
     async fn follow(&mut self) -> Result<std::convert::Infallible, End> {
         let mut epochs = self.client.epochs();
         self.look().await?;
@@ -222,8 +222,8 @@ impl Follower {
         fault.into()
     }
 
-    /// Whether the store goes on from where we were: a member that is asked to watch from a revision that is yet to come
-    /// would just wait for it.
+    /// Checks that the store's history continues from the last delivered revision. etcd would not report a rollback: a watch
+    /// from a future revision simply waits.
     async fn look(&mut self) -> Result<(), End> {
         let key = self.client.url.marker();
         let txn = TxnRequest { success: vec![range(&key, b"")], ..TxnRequest::default() };
@@ -240,8 +240,8 @@ impl Follower {
         Ok(())
     }
 
-    /// Begins a stream. It watches all of ours but private entries, so that the mark of the store is seen to go in the same moment as the
-    /// entries that go with it.
+    /// Opens a watch stream. Unless private entries are requested, it covers all of Tartan's other keys, so that deletion of
+    /// the store's marker arrives together with the deletion of the entries.
     async fn begin(
         &self,
         open: &crate::client::Open,
@@ -254,7 +254,7 @@ impl Follower {
             progress_notify: true,
             fragment: true,
         };
-        // The stream lives as long as the sender does.
+        // The stream stays open as long as the sender exists.
         let (requests, queue) = mpsc::channel(1);
         let full = |_| Fault::Broken {
             endpoint: open.endpoint.clone(),
@@ -265,7 +265,7 @@ impl Follower {
         grpc.ready().await.map_err(|error| Fault::of_connection(&open.endpoint, &error))?;
         let mut request = Request::new(Queue(queue));
         open.sign(request.metadata_mut());
-        // A member that is cut off from the others says so, instead of telling nothing for ever.
+        // With this header, a member that is cut off from the leader ends the stream instead of staying silent forever.
         request.metadata_mut().insert("hasleader", tonic::metadata::MetadataValue::from_static("true"));
         let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
         let codec = ProstCodec::<WatchRequest, WatchResponse>::default();
@@ -273,7 +273,7 @@ impl Follower {
         Ok((requests, grpc.streaming(request, path, codec).await.map_err(told)?.into_inner()))
     }
 
-    /// Takes in an answer; Some reason if etcd ended the watch.
+    /// Processes a watch response. Returns the reason if etcd canceled the watch.
     fn take(&mut self, mut answer: WatchResponse) -> Result<Option<String>, End> {
         if answer.canceled {
             let forgot = answer.compact_revision > 0;
@@ -283,22 +283,23 @@ impl Follower {
             self.tell_begun(Ok(()));
             self.shared.tell(|told| told.fault = None);
         }
-        // Sent every 10 minutes while nothing of ours changes. Without it, the changes of others, which are compacted, would
-        // have every agent list everything when the stream breaks.
+        // A progress notification, which etcd sends every 10 minutes while no watched key changes. Without it, etcd would
+        // eventually compact past our last revision because of other clients' writes, and a broken stream would force every
+        // agent to list everything again.
         if !answer.created
             && answer.events.is_empty()
             && let Some(header) = answer.header
         {
             self.last = self.last.max(header.revision);
         }
-        // A member that was behind and catches up by a snapshot may repeat older changes (`syncWatchers` in etcd's
+        // A lagging member that catches up from a snapshot may repeat older changes (`syncWatchers` in etcd's
         // `watchable_store.go`).
         answer.events.retain(|event| event.kv.as_ref().is_some_and(|kv| kv.mod_revision > self.last));
         let marker = self.client.url.marker();
         let is_marker =
             |event: &Event| event.kv.as_ref().is_some_and(|kv| kv.key == marker) && event.kind == 1;
         if answer.events.iter().any(is_marker) {
-            // Somebody took away everything of ours, and did not mean each of them.
+            // The marker was deleted, so the whole store was wiped. Do not report that as the deletion of individual entries.
             return Err(End::Compacted);
         }
         let newest =
@@ -309,7 +310,7 @@ impl Follower {
                 told.changes.extend(changes.into_iter().map(|change| (change.key().to_owned(), change)));
             });
         }
-        // Of a revision that comes in parts the rest is missing until the last.
+        // A revision that is split into fragments is incomplete until the last fragment arrives.
         let told = if answer.fragment { newest.map(|newest| newest - 1) } else { newest };
         self.last = self.last.max(told.unwrap_or(0));
         Ok(None)
@@ -326,7 +327,7 @@ impl Follower {
     }
 }
 
-/// A queue as a stream.
+/// Adapts the channel of watch requests to a `Stream`.
 struct Queue(mpsc::Receiver<WatchRequest>);
 
 impl Stream for Queue {

@@ -1,14 +1,13 @@
 //! The few messages of etcd's API that we use, with the field numbers of `api/etcdserverpb/rpc.proto` and `api/mvccpb/kv.proto`.
 //!
-//! They are written by hand, so that a build needs no protobuf compiler; a field that we do not use is left out, which
-//! protobuf allows.
+//! They are written out in Rust, so that a build needs no protobuf compiler. Unused fields are omitted, which protobuf allows.
 
 use std::fmt;
 
 use prost::{Enumeration, Message, Oneof};
 use tartan_store::Revision;
 
-/// What every answer begins with.
+/// The header of every etcd response.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(crate) struct Header {
     #[prost(uint64, tag = "1")]
@@ -63,7 +62,7 @@ pub(crate) struct PutRequest {
     pub(crate) lease: i64,
 }
 
-/// The answer to a put tells nothing that the header does not.
+/// The response to a put. It has no fields, because the transaction's header has all that is needed.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct PutResponse {}
 
@@ -111,7 +110,7 @@ pub(crate) enum Response {
     Delete(DeleteResponse),
 }
 
-/// What a comparison is about.
+/// The property of a key that a transaction compares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Enumeration)]
 #[repr(i32)]
 pub(crate) enum Target {
@@ -120,7 +119,7 @@ pub(crate) enum Target {
     Mod = 2,
 }
 
-/// That the revision of a key's last change is this one, 0 for a key that is not there.
+/// A transaction condition: the key was last modified at `mod_revision`. Revision 0 means that the key does not exist.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Compare {
     #[prost(enumeration = "Target", tag = "2")]
@@ -191,7 +190,7 @@ pub(crate) struct WatchResponse {
 
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Event {
-    /// 0 a put, 1 a deletion.
+    /// The event type: 0 for a put, 1 for a delete.
     #[prost(int32, tag = "1")]
     pub(crate) kind: i32,
     #[prost(message, optional, tag = "2")]
@@ -204,24 +203,24 @@ pub(crate) struct LeaseGrantRequest {
     pub(crate) ttl: i64,
 }
 
-/// What is granted, kept alive or asked for: `LeaseGrantResponse`, `LeaseKeepAliveResponse`, `LeaseTimeToLiveResponse`.
+/// Stands for `LeaseGrantResponse`, `LeaseKeepAliveResponse` and `LeaseTimeToLiveResponse`, which share these fields.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct LeaseResponse {
     #[prost(int64, tag = "2")]
     pub(crate) id: i64,
-    /// Seconds; not above 0 when there is no such lease any more.
+    /// The TTL in seconds. Zero or negative if the lease no longer exists.
     #[prost(int64, tag = "3")]
     pub(crate) ttl: i64,
 }
 
-/// `LeaseKeepAliveRequest`, `LeaseTimeToLiveRequest`, `LeaseRevokeRequest`.
+/// Stands for `LeaseKeepAliveRequest`, `LeaseTimeToLiveRequest` and `LeaseRevokeRequest`, which share this field.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(crate) struct LeaseRequest {
     #[prost(int64, tag = "1")]
     pub(crate) id: i64,
 }
 
-/// Not to be shown: it has the password.
+/// A login request. Its `Debug` output omits the fields, to hide the password.
 #[derive(Clone, PartialEq, Message)]
 #[prost(skip_debug)]
 pub(crate) struct AuthenticateRequest {
@@ -231,7 +230,7 @@ pub(crate) struct AuthenticateRequest {
     pub(crate) password: String,
 }
 
-/// Not to be shown: whoever has the token is that user.
+/// A login response. Its `Debug` output omits the token, which grants the user's access.
 #[derive(Clone, PartialEq, Message)]
 #[prost(skip_debug)]
 pub(crate) struct AuthenticateResponse {
@@ -251,7 +250,7 @@ impl fmt::Debug for AuthenticateResponse {
     }
 }
 
-/// A key, or all from `key` up to and without `range_end`.
+/// Returns a read of the keys from `key` up to but excluding `range_end`, or of `key` alone if `range_end` is empty.
 pub(crate) fn range(key: &[u8], range_end: &[u8]) -> RequestOp {
     let range = RangeRequest { key: key.into(), range_end: range_end.into(), limit: 0, revision: 0 };
     RequestOp { request: Some(Request::Range(range)) }
@@ -265,13 +264,13 @@ pub(crate) fn delete(key: &[u8]) -> RequestOp {
     RequestOp { request: Some(Request::Delete(DeleteRequest { key: key.into() })) }
 }
 
-/// That the last change of a key was this revision; 0: that it is not there.
+/// Returns the condition that a key was last modified at `revision`. Revision 0 means that the key does not exist.
 pub(crate) fn last_changed(key: &[u8], revision: i64) -> Compare {
     Compare { target: Target::Mod.into(), key: key.into(), mod_revision: Some(revision) }
 }
 
 impl TxnResponse {
-    /// The entries that the ranges of the transaction found, one list for each range in their order.
+    /// Returns the results of the transaction's range reads, in request order.
     pub(crate) fn ranges(self) -> impl Iterator<Item = RangeResponse> {
         self.responses.into_iter().filter_map(|op| match op.response {
             Some(Response::Range(range)) => Some(range),

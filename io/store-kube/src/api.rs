@@ -1,4 +1,4 @@
-//! Requests to the API server, one by one, and whether it answers at all.
+//! Sends single requests to the API server, and tracks whether the server is reachable.
 
 use std::collections::BTreeMap;
 use std::hash::RandomState;
@@ -21,17 +21,18 @@ use crate::pause::{Pauses, jittered_by};
 use crate::resource::Place;
 use crate::{KubeError, Refusal};
 
-/// How long the server may take for the beginning of an answer, and for each part of it.
+/// Timeout for the start of a response, and for each later part of it.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
-/// The longest error that is read: 64 KiB.
+/// Maximum size of an error response that is read: 64 KiB.
 const MAX_REFUSAL: usize = 64 << 10;
-/// The namespace that every cluster has from its beginning. Its uid tells one cluster from another.
+/// The `kube-system` namespace, which exists for the whole life of a cluster. Its UID identifies the cluster.
 const OLDEST: &str = "/api/v1/namespaces/kube-system";
 const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
-/// Maximum number of changed definitions that are kept for a watch. One that has missed some looks for its kind again.
+/// Maximum number of definition changes that are buffered for a watch. A watch that has missed some checks again whether its
+/// kind exists.
 const MAX_CHANGES: usize = 256;
 
-/// A way to send requests. Clones share it.
+/// A handle for sending requests to the API server. Clones share the connection and state.
 #[derive(Clone)]
 pub(crate) struct Api {
     client: Client,
@@ -42,38 +43,38 @@ pub(crate) struct Api {
 
 #[derive(Default)]
 struct State {
-    /// Nothing is heard of the server.
+    /// True while the server is unreachable.
     is_away: AtomicBool,
-    /// How often it has come back.
+    /// Number of times that the server has become reachable again.
     returns: AtomicU64,
-    /// Whoever has this finds out whether it is back.
+    /// Held by the one task that probes whether the server is reachable again.
     turn: Mutex<()>,
-    /// What tells the cluster that was first seen from others; None if nothing does.
+    /// The ID of the first cluster that was seen, or `None` if that cluster has no ID.
     cluster: OnceCell<Option<String>>,
-    /// The kinds of APIs in which one was missing, and when that was seen.
+    /// Cache of the kinds that each API serves, with the time of the query. Only APIs in which a kind was missing are queried.
     kinds: Mutex<BTreeMap<&'static str, (Instant, Vec<ServedKind>)>>,
-    /// Has clients wait for different times, and all watches of one for the same.
+    /// Seed for jitter. It makes delays differ between clients, but match for all watches of one client.
     chance: RandomState,
 }
 
-/// What an API has (`APIResourceList`).
+/// The kinds that an API serves (`APIResourceList`).
 #[derive(Deserialize)]
 struct Served {
     #[serde(default)]
     resources: Vec<ServedKind>,
 }
 
-/// A kind of an API.
+/// A kind that an API serves.
 #[derive(Deserialize)]
 pub(crate) struct ServedKind {
-    /// Its plural.
+    /// The kind's plural name, such as `pods`.
     pub(crate) name: String,
-    /// What can be done with its objects.
+    /// The operations that the kind supports, such as `watch`.
     #[serde(default)]
     pub(crate) verbs: Vec<String>,
 }
 
-/// Only what tells one object from a later one of its name.
+/// An object reduced to its UID, which distinguishes it from a later object with the same name.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Identity {
@@ -86,7 +87,7 @@ struct IdentityMeta {
     uid: String,
 }
 
-/// An error as the server writes it.
+/// The body of an error response from the API server (`Status`).
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Status {
@@ -120,7 +121,7 @@ impl Api {
         Api { client, state: Arc::default(), definitions: broadcast::Sender::new(MAX_CHANGES) }
     }
 
-    /// Sends a request; returns the answer once it begins, if it is none of an error.
+    /// Sends a request, and returns the response as soon as its headers arrive. An HTTP error status becomes an error.
     pub(crate) async fn send(&self, request: Request<Vec<u8>>) -> Result<Response<Body>, KubeError> {
         let answer = timeout(PATIENCE, self.client.send(request.map(Body::from))).await;
         let answer = answer.map_err(|_| KubeError::Silent(PATIENCE))?;
@@ -128,7 +129,7 @@ impl Api {
         if answer.status().is_success() { Ok(answer) } else { Err(KubeError::Refused(refusal(answer).await)) }
     }
 
-    /// Sends a request, and returns all of the answer.
+    /// Sends a request, and returns the whole response body.
     pub(crate) async fn fetch(&self, request: Request<Vec<u8>>) -> Result<Vec<u8>, KubeError> {
         let answer = self.send(request).await?;
         let body = timeout(PATIENCE, answer.into_body().collect()).await;
@@ -136,7 +137,7 @@ impl Api {
         Ok(body?.to_bytes().to_vec())
     }
 
-    /// Reads an object; None if there is none.
+    /// Reads an object. Returns `None` if it does not exist.
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, KubeError> {
         match self.fetch(get(path, "application/json")?).await {
             Ok(text) => Ok(Some(serde_json::from_slice(&text)?)),
@@ -145,25 +146,26 @@ impl Api {
         }
     }
 
-    /// Whether something was heard of the server lately.
+    /// Returns false if the server was found unreachable and has not responded since.
     pub(crate) fn is_reachable(&self) -> bool {
         !self.state.is_away.load(Ordering::Relaxed)
     }
 
-    /// How often the server has come back. Whoever notes it before a request that fails can wait for the next time.
+    /// Returns how many times the server has become reachable again. Read it before a request, and pass it to
+    /// [`Api::wait_for_return`] if that request fails.
     pub(crate) fn returns(&self) -> u64 {
         self.state.returns.load(Ordering::Relaxed)
     }
 
-    /// Notes that nothing was heard of the server, unless it has come back since.
+    /// Marks the server as unreachable, unless it has recovered since `returns` was read.
     pub(crate) fn miss(&self, returns: u64) {
         if self.returns() == returns {
             self.state.is_away.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Waits until the server answers again. One request at a time finds that out, whoever waits: thousands of agents with a
-    /// dozen watches each must not all knock at a server that has just started.
+    /// Waits until the server responds again. Only one task probes the server, however many are waiting. Otherwise thousands of
+    /// agents with a dozen watches each would overload a server that has just started.
     pub(crate) async fn wait_for_return(&self, returns: u64) {
         let _turn = self.state.turn.lock().await;
         if self.returns() != returns {
@@ -173,7 +175,7 @@ impl Api {
         loop {
             sleep(pauses.next_pause()).await;
             let Ok(request) = get("/version", "application/json") else { break };
-            // Any answer will do: what it lets whom do is for those who ask.
+            // Any response counts, even an error. Permission problems are left to the actual requests.
             if !self.fetch(request).await.is_err_and(|error| error.is_away()) {
                 break;
             }
@@ -182,13 +184,14 @@ impl Api {
         self.state.is_away.store(false, Ordering::Relaxed);
     }
 
-    /// Returns the kinds of an API; none if there is no such API.
+    /// Returns the kinds that an API serves, or an empty list if the API does not exist.
     pub(crate) async fn kinds(&self, api: &str) -> Result<Vec<ServedKind>, KubeError> {
         let served: Option<Served> = self.get(api).await?;
         Ok(served.map(|served| served.resources).unwrap_or_default())
     }
 
-    /// Returns a random time up to this one. It is the same for all watches, so that they share their requests.
+    /// Returns a random duration between half of `time` and `time`. It is the same for all watches of this client, so that they
+    /// can share requests.
     pub(crate) fn pause(&self, time: Duration) -> Duration {
         jittered_by(&self.state.chance, time)
     }
@@ -212,7 +215,8 @@ impl Api {
         is_extension && conditions.any(|it| is(it, "type", "Available") && is(it, "status", "False"))
     }
 
-    /// Whether the server has a kind, as it said within this time. One request tells that of all kinds of an API.
+    /// Returns true if the server serves a kind. Uses a cached result if it is younger than `within`. One request covers all
+    /// kinds of an API.
     pub(crate) async fn has_kind(&self, place: Place, within: Duration) -> Result<bool, KubeError> {
         let has_it = |kinds: &[ServedKind]| kinds.iter().any(|kind| kind.name == place.plural);
         let mut known = self.state.kinds.lock().await;
@@ -227,30 +231,31 @@ impl Api {
         Ok(is_there)
     }
 
-    /// Whether this is the cluster that was asked first. Unless `asks_again`, one answer does for ever.
+    /// Returns true if the server still belongs to the cluster that was seen first. Unless `asks_again` is true, only the first
+    /// call sends a request.
     pub(crate) async fn is_same_cluster(&self, asks_again: bool) -> Result<bool, KubeError> {
         let first = self.state.cluster.get_or_try_init(|| self.cluster()).await?;
         Ok(!asks_again || first.is_none() || *first == self.cluster().await?)
     }
 
-    /// What tells this cluster from others; None if nothing does.
+    /// Returns the cluster's ID, which is the UID of `kube-system`, or `None` if that namespace does not exist.
     pub(crate) async fn cluster(&self) -> Result<Option<String>, KubeError> {
         self.uid(OLDEST).await
     }
 
-    /// Returns what tells the object at a path from others of its name; None if there is none.
+    /// Returns the UID of the object at `path`, or `None` if it does not exist.
     pub(crate) async fn uid(&self, path: &str) -> Result<Option<String>, KubeError> {
         let found: Option<Identity> = self.get(path).await?;
         Ok(found.map(|Identity { metadata }| metadata.uid))
     }
 }
 
-/// A request to read something.
+/// Builds a GET request.
 pub(crate) fn get(path: &str, accept: &str) -> Result<Request<Vec<u8>>, KubeError> {
     Ok(Request::get(path).header(ACCEPT, accept).body(Vec::new())?)
 }
 
-/// A request to change something.
+/// Builds a write request whose body has the content type `format`.
 pub(crate) fn change(
     method: Method,
     path: &str,
@@ -261,7 +266,7 @@ pub(crate) fn change(
     Ok(request.header(CONTENT_TYPE, format).body(body)?)
 }
 
-/// Reads an error, which a proxy may have written in its own way.
+/// Parses an error response. The body may not be a `Status` if a proxy generated it.
 async fn refusal(answer: Response<Body>) -> Refusal {
     let (code, after) = (answer.status(), retry_after(answer.headers()));
     let body = timeout(PATIENCE, Limited::new(answer.into_body(), MAX_REFUSAL).collect()).await;
@@ -277,7 +282,7 @@ async fn refusal(answer: Response<Body>) -> Refusal {
     Refusal { code: code.as_u16(), retry_after: after.or(refusal.retry_after), ..refusal }
 }
 
-/// In seconds; the API server writes no dates.
+/// Parses the `Retry-After` header. Only seconds are supported, because the API server never sends a date.
 fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     headers.get(RETRY_AFTER)?.to_str().ok()?.parse().ok().map(Duration::from_secs)
 }

@@ -1,4 +1,4 @@
-//! The client: watches, and single requests that are waited for.
+//! The Kubernetes client: watches, and blocking single requests.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -17,13 +17,13 @@ use crate::resource::Place;
 use crate::watch::{Report, Watcher};
 use crate::{ConfigError, Event, KubeConfig, KubeError, Resource};
 
-/// Who writes, in the fields that the API server keeps of each writer.
+/// The field manager name that the API server records for the agent's writes.
 const WRITER: &str = "tartand";
-/// Who applies a status. Before Kubernetes 1.22 a writer has one set of fields for an object and its subresources: after applying a
-/// status it would own no other field, and could remove none.
+/// The field manager name for applying a status. It must be separate: before Kubernetes 1.22, a manager has one field set for
+/// an object and its subresources, so after applying a status it would own no other field and could remove none.
 const STATUS_WRITER: &str = "tartand-status";
 
-/// A client of the Kubernetes API. Clones share its thread, which ends with the last of them.
+/// A client of the Kubernetes API. Clones share one background thread, which stops when the last clone is dropped.
 #[derive(Clone)]
 pub struct KubeClient {
     api: Api,
@@ -31,7 +31,7 @@ pub struct KubeClient {
     server: Arc<str>,
 }
 
-/// A list, as far as it matters.
+/// The parts of a list response that the client uses.
 #[derive(Deserialize)]
 struct List {
     metadata: ListMeta,
@@ -45,11 +45,11 @@ struct ListMeta {
 }
 
 impl KubeClient {
-    /// Reads the configuration and starts the thread. Nothing is connected to yet, so whoever opens a client may wait for the
-    /// API server.
+    /// Reads the configuration and starts the background thread. Does not connect yet, so the caller can wait for the API
+    /// server to come up.
     ///
     /// # Errors
-    /// When no API server could be asked with this configuration.
+    /// Fails if the configuration is unusable or the thread cannot be started.
     pub fn open(config: &KubeConfig) -> Result<KubeClient, ConfigError> {
         let files = if let KubeConfig::InCluster { address_files } = config {
             address_files.clone()
@@ -65,13 +65,13 @@ impl KubeClient {
         Ok(KubeClient { api: Api::new(client), runtime: Arc::new(runtime), server })
     }
 
-    /// Where the API server is, as `HOST:PORT`.
+    /// Returns the API server's address as `HOST:PORT`.
     pub fn server(&self) -> &str {
         &self.server
     }
 
-    /// Reports all objects of a kind and every change, as `read` understands them, until `report` returns false. Both are called
-    /// on the client's thread: they must not wait, and must not hold a clone of the client.
+    /// Reports all objects of a kind, and then every change, until `report` returns false. `read` parses each object. Both
+    /// closures run on the client's thread, so they must not block and must not hold a clone of the client.
     pub fn watch<T: Send + 'static>(
         &self,
         resource: Resource,
@@ -92,36 +92,36 @@ impl KubeClient {
         let changes = self.api.definitions().clone();
         self.watch(resource, read, move |event| {
             if let Event::Put(name, _) | Event::Deleted(name) = &event {
-                // It fails only if no watch is left.
+                // Sending fails only if no watch is subscribed.
                 changes.send(name.as_str().into()).ok();
             }
             report(event)
         });
     }
 
-    /// All that is the same for each type, so that it is compiled once.
+    /// The non-generic part of [`KubeClient::watch`], split out so that it is compiled only once.
     fn follow(&self, resource: Resource, report: Report) {
-        // It ends with the thread, or with the last report.
+        // The task ends when the thread stops or `report` returns false.
         self.runtime.spawn(Watcher::new(self.api.clone(), resource, report).run());
     }
 
-    /// Whether the API server was heard of lately. This asks nobody.
+    /// Returns false if the API server was found unreachable and has not responded since. Sends no request.
     pub fn is_reachable(&self) -> bool {
         self.api.is_reachable()
     }
 
-    /// What tells this cluster from others; None if nothing does.
+    /// Returns the cluster's ID, which is the UID of `kube-system`, or `None` if that namespace does not exist.
     ///
     /// # Errors
-    /// [`KubeError`].
+    /// Returns [`KubeError`] if the request fails.
     pub fn cluster_id(&self) -> Result<Option<String>, KubeError> {
         self.wait(|api| async move { api.cluster().await })
     }
 
-    /// Reads an object; None if there is none.
+    /// Reads an object. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// [`KubeError`].
+    /// Returns [`KubeError`] if the request fails.
     pub fn get<T: DeserializeOwned>(&self, resource: &Resource, name: &str) -> Result<Option<T>, KubeError> {
         let text = self.text(object_path(resource, name))?;
         Ok(text.map(|text| serde_json::from_str(text.get())).transpose()?)
@@ -131,10 +131,10 @@ impl KubeClient {
         self.wait(|api| async move { api.get(&path).await })
     }
 
-    /// Reads all objects of a kind; none if the server does not have the kind.
+    /// Reads all objects of a kind. Returns an empty list if the server does not serve the kind.
     ///
     /// # Errors
-    /// [`KubeError`]. Half a list is none.
+    /// Returns [`KubeError`] if any page fails. A partial list is never returned.
     pub fn list<T: DeserializeOwned>(&self, resource: &Resource) -> Result<Vec<T>, KubeError> {
         let texts = self.texts(resource.clone())?;
         Ok(texts.iter().map(|text| serde_json::from_str(text.get())).collect::<Result<_, _>>()?)
@@ -156,19 +156,19 @@ impl KubeClient {
         })
     }
 
-    /// Writes the fields that an object has (server-side apply), and creates it if there is none. Fields that this program wrote
-    /// before and leaves out now are removed; those of others stay.
+    /// Writes the fields of `object` by server-side apply, creating the object if it does not exist. Fields that this program
+    /// applied earlier and now omits are removed. Fields of other managers are kept.
     ///
     /// # Errors
-    /// [`KubeError`].
+    /// Returns [`KubeError`] if the request fails.
     pub fn apply(&self, resource: &Resource, name: &str, object: &impl Serialize) -> Result<(), KubeError> {
         self.apply_at(&object_path(resource, name), WRITER, object)
     }
 
-    /// Writes the fields of an object's status, as [`KubeClient::apply`] writes its others.
+    /// Works like [`KubeClient::apply`], for the object's status subresource.
     ///
     /// # Errors
-    /// [`KubeError`].
+    /// Returns [`KubeError`] if the request fails.
     pub fn apply_status(
         &self,
         resource: &Resource,
@@ -178,10 +178,11 @@ impl KubeClient {
         self.apply_status_as(STATUS_WRITER, resource, name, object)
     }
 
-    /// Works like [`KubeClient::apply_status`] for another field manager, whose fields survive when the usual one applies.
+    /// Works like [`KubeClient::apply_status`] with a different field manager, so that a later `apply_status` does not remove
+    /// these fields.
     ///
     /// # Errors
-    /// [`KubeError`].
+    /// Returns [`KubeError`] if the request fails.
     pub fn apply_status_as(
         &self,
         manager: &str,
@@ -197,11 +198,11 @@ impl KubeClient {
         self.change(Method::PATCH, &path, "application/apply-patch+yaml", object)
     }
 
-    /// Changes fields of an object that others write, too, with the right to write its status. Lists whose elements have keys are
-    /// merged by them.
+    /// Applies a strategic merge patch to an object that other programs also write. It goes through the status subresource, so
+    /// it needs only the permission to write the status. Lists with merge keys are merged by key.
     ///
     /// # Errors
-    /// [`KubeError`].
+    /// Returns [`KubeError`] if the request fails.
     pub fn merge_status(
         &self,
         resource: &Resource,
@@ -212,10 +213,10 @@ impl KubeClient {
         self.change(Method::PATCH, &path, "application/strategic-merge-patch+json", patch)
     }
 
-    /// Creates an object; returns false if there is one of this name.
+    /// Creates an object. Returns false if one with this name already exists.
     ///
     /// # Errors
-    /// [`KubeError`].
+    /// Returns [`KubeError`] if the request fails.
     pub fn create(&self, resource: &Resource, object: &impl Serialize) -> Result<bool, KubeError> {
         let path = format!("{}?fieldManager={WRITER}", resource.path(resource.first()));
         match self.change(Method::POST, &path, "application/json", object) {
@@ -228,7 +229,7 @@ impl KubeClient {
     /// Replaces an object. Returns false if it is gone, or no longer has the `resourceVersion` of the new one.
     ///
     /// # Errors
-    /// [`KubeError`].
+    /// Returns [`KubeError`] if the request fails.
     pub fn replace(
         &self,
         resource: &Resource,
@@ -243,10 +244,11 @@ impl KubeClient {
         }
     }
 
-    /// Deletes an object; returns false if there is none. With a uid another object of the same name stays.
+    /// Deletes an object. Returns false if it does not exist. If `uid` is given, an object with the same name but another UID
+    /// is kept, and the result is false.
     ///
     /// # Errors
-    /// [`KubeError`].
+    /// Returns [`KubeError`] if the request fails.
     pub fn delete(&self, resource: &Resource, name: &str, uid: Option<&str>) -> Result<bool, KubeError> {
         let options = match uid {
             Some(uid) => json!({"preconditions": {"uid": uid}}),
@@ -255,7 +257,7 @@ impl KubeClient {
         let outcome = self.change(Method::DELETE, &object_path(resource, name), "application/json", &options);
         match outcome {
             Ok(()) => Ok(true),
-            // 409: it is another one by now.
+            // 409 means that the name now belongs to an object with another UID.
             Err(error) if is_answer(&error, 404) || is_answer(&error, 409) => Ok(false),
             Err(error) => Err(error),
         }
@@ -275,7 +277,7 @@ impl KubeClient {
         self.wait(|api| async move { api.fetch(request).await.map(drop) })
     }
 
-    /// Has the thread ask, and waits for the answer.
+    /// Runs a request on the client's thread, and blocks until it finishes.
     fn wait<T, F>(&self, ask: impl FnOnce(Api) -> F) -> Result<T, KubeError>
     where
         T: Send + 'static,
@@ -285,7 +287,7 @@ impl KubeClient {
     }
 }
 
-/// The host and port of a URL.
+/// Returns a URL's `HOST:PORT`, using the scheme's default port if it has none.
 fn place(url: &Uri) -> String {
     let usual = if url.scheme() == Some(&Scheme::HTTP) { 80 } else { 443 };
     format!("{}:{}", url.host().unwrap_or_default(), url.port_u16().unwrap_or(usual))

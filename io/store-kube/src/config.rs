@@ -1,4 +1,4 @@
-//! Where the API server is, and as whom it is asked.
+//! Loads the API server's address and the credentials for it.
 
 use std::io;
 use std::path::PathBuf;
@@ -7,63 +7,58 @@ use kube::Config;
 use kube::config::{InClusterError, Kubeconfig, KubeconfigError};
 use thiserror::Error;
 
-/// Where the API server is, and as whom it is asked.
+/// The source of the API server's address and the credentials.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KubeConfig {
-    /// As the environment of a pod and the files of its service account say.
+    /// Use the pod's environment variables and its service account files.
     InCluster {
-        /// Files with further addresses of the server, one `HOST:PORT` per line. They are read for each connection.
+        /// Files with additional addresses of the server, one `HOST:PORT` per line. They are reread for each connection.
         address_files: Vec<PathBuf>,
     },
-    /// As a kubeconfig says.
+    /// Use this kubeconfig file.
     File(PathBuf),
 }
 
-/// Why the API server cannot be asked with this configuration, whatever it would answer.
+/// An error in the client's configuration, found without contacting the API server.
 #[derive(Debug, Error)]
 pub enum ConfigError {
-    /// This is no pod with a service account.
+    /// The process is not running in a pod with a service account.
     #[error("not running in a pod with a service account; specify a kubeconfig: kubeconfig = \"FILE\"")]
     InCluster(#[source] Box<InClusterError>),
     /// The kubeconfig cannot be read.
     #[error("kubeconfig {}", path.display())]
     File {
-        /// The file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: Box<KubeconfigError>,
     },
-    /// The kubeconfig wants something that is not served.
+    /// The kubeconfig uses an unsupported feature.
     #[error("kubeconfig {}: {what}", path.display())]
     Unserved {
-        /// The file.
         path: PathBuf,
-        /// What, and what to do instead.
+        /// The unsupported feature, and what to use instead.
         what: &'static str,
     },
-    /// The certificates or credentials are wrong.
+    /// The certificates or credentials are invalid.
     #[error("the certificates or credentials for the API server cannot be used")]
     Credentials(#[source] Box<kube::Error>),
-    /// The file with the token cannot be read.
+    /// The token file cannot be read.
     #[error("cannot read the token for the API server from {}", path.display())]
     Token {
-        /// The file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// The name that the server's certificate should have is none.
+    /// The kubeconfig's `tls-server-name` is not a valid server name.
     #[error("tls-server-name {0:?} is not a valid server name")]
     ServerName(String),
-    /// There is no thread for it.
+    /// The client's thread cannot be started.
     #[error("cannot start a thread for the Kubernetes API; check memory and process limits")]
     Thread(#[source] io::Error),
 }
 
 impl KubeConfig {
-    /// Reads the files.
+    /// Loads the configuration from the pod's environment or from the kubeconfig.
     pub(crate) fn load(&self) -> Result<Config, ConfigError> {
         let KubeConfig::File(path) = self else {
             return Config::incluster().map_err(|error| ConfigError::InCluster(Box::new(error)));
@@ -74,7 +69,7 @@ impl KubeConfig {
         let has_proxy = clusters.any(|cluster| cluster.proxy_url.is_some());
         let mut config = Config::try_from(file).map_err(wrong)?;
         if config.cluster_url.scheme_str() == Some("http") {
-            // No authority has to be known, and the system may have none.
+            // Plain HTTP needs no CA. Use an empty list, because loading the system's CAs fails if there are none.
             config.root_cert.get_or_insert_default();
         }
         let unserved = |what| Err(ConfigError::Unserved { path: path.clone(), what });

@@ -1,7 +1,7 @@
-//! The connection to the API server: one for all requests and watches, by HTTP/2.
+//! The connection to the API server. All requests and watches share one HTTP/2 connection.
 //!
-//! `kube` would open one for each watch, which an API server with thousands of agents has to pay for. It provides the
-//! credentials, except for a [token in a file](crate::token).
+//! The `kube` crate would open one connection per watch, which is costly for an API server with thousands of agents. `kube`
+//! still provides the credentials, except for a [token in a file](crate::token).
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
@@ -22,14 +22,15 @@ use tower::{BoxError, ServiceBuilder, ServiceExt};
 use crate::ConfigError;
 use crate::token::TokenFile;
 
-/// How long a TCP connection may take to come about.
+/// Timeout for establishing a TCP connection.
 const CONNECT: Duration = Duration::from_secs(2);
-/// How often a ping finds out whether the server is there, and how long it may take to answer. Without it a watch would wait
-/// for a server that has gone without a word.
+/// Interval of HTTP/2 keepalive pings, and the timeout for their replies. Without pings, a watch would not notice a server that
+/// has disappeared without closing the connection.
 const PING: Duration = Duration::from_secs(10);
 const PONG: Duration = Duration::from_secs(5);
 
-/// Returns the addresses to dial. Each attempt starts with another one, in case one accepts connections but is no API server.
+/// Returns the addresses to try, in order. Each attempt starts with a different address, in case one accepts connections but is
+/// not an API server.
 fn addresses(configured: Uri, files: &[PathBuf], attempt: usize) -> Vec<Uri> {
     let mut all = Vec::new();
     for text in files.iter().filter_map(|file| std::fs::read_to_string(file).ok()) {
@@ -45,11 +46,11 @@ fn addresses(configured: Uri, files: &[PathBuf], attempt: usize) -> Vec<Uri> {
     all
 }
 
-/// Sets up the connection, which is made with the first request. It has to be called on a runtime.
+/// Builds the client, which connects on its first request. Must be called inside a Tokio runtime.
 pub(crate) fn connect(config: &Config, address_files: Vec<PathBuf>) -> Result<Client, ConfigError> {
     let credentials = |error| ConfigError::Credentials(Box::new(error));
     let mut tcp = HttpConnector::new();
-    // It is asked for addresses of `https`, too.
+    // Allow `https` URIs, because the TLS layer passes them to this connector.
     tcp.enforce_http(false);
     tcp.set_nodelay(true);
     tcp.set_connect_timeout(Some(CONNECT));

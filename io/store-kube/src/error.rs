@@ -1,4 +1,4 @@
-//! What may go wrong with a request.
+//! Errors of requests to the API server.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -6,73 +6,73 @@ use std::time::Duration;
 
 use thiserror::Error;
 
-/// Why a request has not succeeded.
+/// The reason why a request failed.
 #[derive(Debug, Error)]
 pub enum KubeError {
-    /// There is no connection, or it broke.
+    /// The connection could not be established, or it broke.
     #[error("the API server cannot be reached")]
     Unreachable(#[source] Box<dyn StdError + Send + Sync>),
-    /// The server is silent.
+    /// The server did not respond in time.
     #[error("the API server has not answered within {} s", .0.as_secs())]
     Silent(Duration),
-    /// The server answers with an error.
+    /// The server responded with an error.
     #[error("the API server returned: {0}")]
     Refused(Refusal),
-    /// The answer is no JSON, or lacks something.
+    /// The response is not valid JSON, or lacks a required field.
     #[error("invalid response from the API server")]
     Answer(#[from] serde_json::Error),
-    /// The request cannot be written.
+    /// The request cannot be built.
     #[error("cannot build a request to the API server")]
     Request(#[from] http::Error),
-    /// The server has an older state than it had before.
+    /// The server returned an older `resourceVersion` than it did before.
     #[error(
         "the API server went back to resourceVersion {found} of {kind}, from {known}: its data is ignored \
          until it has caught up; if it was restored from a backup, restart this agent"
     )]
     Older {
-        /// Of which objects.
+        /// The kind of the affected objects.
         kind: &'static str,
-        /// The state that it has.
+        /// The `resourceVersion` that the server returned now.
         found: u64,
-        /// The state that it had.
+        /// The newer `resourceVersion` that was seen before.
         known: u64,
     },
-    /// The server's answers are those of another one.
+    /// The server now belongs to a different cluster than when the agent started.
     #[error(
         "the API server belongs to another cluster than when this agent started, or has lost all data; its \
          data is ignored: if this is intended, restart this agent"
     )]
     OtherCluster,
-    /// The server lacks much of what it had, and does not confirm that this was deleted.
+    /// Many known objects are missing from the server, and it does not confirm that they were deleted.
     #[error(
         "{gone} of {known} {kind} have disappeared from the API server, but their deletion is unconfirmed: \
          {why}; they stay in force"
     )]
     Doubtful {
-        /// Of which objects.
+        /// The kind of the affected objects.
         kind: &'static str,
-        /// How many.
+        /// Number of missing objects.
         gone: usize,
-        /// Of how many.
+        /// Number of objects that were known before.
         known: usize,
-        /// What speaks against it.
+        /// Why the deletion is considered unconfirmed.
         why: &'static str,
     },
-    /// The client's thread has ended.
+    /// The client's thread has stopped.
     #[error("the agent is stopping")]
     Ended,
 }
 
-/// An error that the server answers with.
+/// An error response from the API server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
     /// The HTTP status, such as 403.
     pub code: u16,
-    /// The reason as a word, such as `Forbidden`; empty if there is none.
+    /// The machine-readable reason, such as `Forbidden`. Empty if there is none.
     pub reason: String,
-    /// The reason in words.
+    /// The human-readable error message.
     pub message: String,
-    /// How long the server wants to be left alone.
+    /// How long the server asks the client to wait before retrying.
     pub retry_after: Option<Duration>,
 }
 
@@ -86,7 +86,8 @@ impl fmt::Display for Refusal {
 }
 
 impl From<kube::Error> for KubeError {
-    /// Answers with errors never come like this: they are read here.
+    /// Treats every `kube` error as a connection failure. HTTP error responses never take this path, because this crate parses
+    /// them itself.
     fn from(error: kube::Error) -> KubeError {
         KubeError::Unreachable(match error {
             kube::Error::Service(cause) => cause,
@@ -96,7 +97,7 @@ impl From<kube::Error> for KubeError {
 }
 
 impl KubeError {
-    /// The server's answer, if it has answered with an error.
+    /// Returns the server's error response, if this error is one.
     pub fn refusal(&self) -> Option<&Refusal> {
         match self {
             KubeError::Refused(refusal) => Some(refusal),
@@ -104,7 +105,7 @@ impl KubeError {
         }
     }
 
-    /// Whether nothing was heard of the server.
+    /// Returns true if the server could not be reached or did not respond.
     pub fn is_away(&self) -> bool {
         matches!(self, KubeError::Unreachable(_) | KubeError::Silent(_))
     }

@@ -1,11 +1,11 @@
-//! The Kubernetes API as the cluster's store.
+//! A client that uses the Kubernetes API as the cluster's datastore.
 //!
-//! A [`KubeClient`] has a thread with a runtime of its own, so that nobody else needs one. [`KubeClient::watch`] reports every
-//! object of a kind and every change, whatever the API server does meanwhile; the other functions are single requests that are
-//! waited for.
+//! A [`KubeClient`] runs its own async runtime on a background thread, so callers need none. [`KubeClient::watch`] reports
+//! every object of a kind and every change, even across API server outages. The other functions are single blocking requests.
 //!
-//! An answer that is empty, cut off or older than what is known takes nothing away: what a list lacks counts as deleted only if
-//! the list is whole and newer, and if it is much of what was known, once the server has confirmed it.
+//! A response that is empty, truncated or older than the known state never removes objects. An object that is missing from a
+//! list counts as deleted only if the list is complete and newer. If many known objects are missing, the server must also
+//! confirm their deletion.
 
 mod api;
 mod client;

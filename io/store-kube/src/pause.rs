@@ -1,28 +1,28 @@
-//! How long to wait between attempts, so that thousands of agents do not knock at once.
+//! Retry delays with backoff and jitter, so that thousands of agents do not retry at the same moment.
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::time::{Duration, Instant};
 
-/// The shortest and the longest pause.
+/// Minimum and maximum retry delay, before jitter.
 const SHORTEST: Duration = Duration::from_secs(1);
 const LONGEST: Duration = Duration::from_secs(30);
-/// A pause is this part of the time since the first failure: after a minute 2 s, after a quarter of an hour 30.
+/// The delay is the time since the first failure divided by this number: 2 s after one minute, 30 s after 15 minutes.
 const PART: u32 = 30;
 
-/// The pauses between attempts at the same thing.
+/// Backoff state for retrying one operation.
 #[derive(Debug, Default)]
 pub struct Pauses {
     since: Option<Instant>,
 }
 
 impl Pauses {
-    /// How long to wait now, after another failure.
+    /// Returns how long to wait after another failure.
     pub fn next_pause(&mut self) -> Duration {
         let since = *self.since.get_or_insert_with(Instant::now);
         jittered(pause_after(since.elapsed()))
     }
 
-    /// It has succeeded.
+    /// Resets the backoff after a success.
     pub fn end(&mut self) {
         self.since = None;
     }
@@ -32,14 +32,14 @@ fn pause_after(outage: Duration) -> Duration {
     (outage / PART).clamp(SHORTEST, LONGEST)
 }
 
-/// Returns a time between half of this and all of it, by chance.
+/// Returns a random duration between half of `time` and `time`.
 pub(crate) fn jittered(time: Duration) -> Duration {
     jittered_by(&RandomState::new(), time)
 }
 
-/// Does the same by the same chance.
+/// Works like [`jittered`] with a given seed. The same seed always gives the same result.
 pub(crate) fn jittered_by(chance: &RandomState, time: Duration) -> Duration {
-    // The keys of each state are random, and so is what it makes of nothing.
+    // Each `RandomState` has random keys, so even the hash of empty input is random.
     let chance = chance.build_hasher().finish();
     let thousandths = u32::try_from(chance % 501).unwrap_or_default();
     time / 2 + time * thousandths / 1000

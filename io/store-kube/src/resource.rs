@@ -1,19 +1,19 @@
-//! Kinds of objects, and the paths by which an API server has them.
+//! Describes kinds of Kubernetes objects, and builds their API paths.
 
 use std::fmt::Write;
 
 use serde_json::Value;
 
-/// How many objects of a list come at once.
+/// Number of objects per page of a list.
 const PAGE: u32 = 500;
-/// The part of an object that [`Resource::metadata_only`] asks for.
+/// The `Accept` header value that requests only metadata, for [`Resource::metadata_only`].
 const METADATA: &str = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1";
 const METADATA_LIST: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
 const JSON: &str = "application/json";
-/// Where the definitions of custom kinds are.
+/// The API path of CustomResourceDefinitions.
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 
-/// Where an API server has a kind.
+/// The API path and plural name under which a server serves a kind.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Place {
     /// The path of the API, such as `/api/v1`.
@@ -35,15 +35,15 @@ impl Place {
     }
 }
 
-/// Objects of one kind.
+/// A kind of Kubernetes object, with optional filters for which objects to read.
 #[derive(Debug, Clone)]
 pub struct Resource {
     first: Place,
     others: Vec<Place>,
     namespace: Option<String>,
-    /// A part of the query that selects some of them.
+    /// The field or label selector, as a URL query parameter.
     selector: Option<String>,
-    /// Where those have which value (RFC 6901).
+    /// The selector as a JSON pointer (RFC 6901) and the value required there, for checking objects locally.
     selected: Option<(String, String)>,
     is_metadata_only: bool,
     /// The API in which an extension API server stores the objects.
@@ -53,7 +53,7 @@ pub struct Resource {
 }
 
 impl Resource {
-    /// Objects that every API server has, by the path of their API, such as `/api/v1`, and their plural.
+    /// Describes a built-in kind by the path of its API, such as `/api/v1`, and its plural name.
     pub fn builtin(api: &'static str, plural: &'static str) -> Resource {
         Resource {
             first: Place { api, plural },
@@ -68,12 +68,12 @@ impl Resource {
         }
     }
 
-    /// Objects whose kind somebody has defined in the cluster.
+    /// Describes a kind that is defined by a CustomResourceDefinition.
     pub fn custom(api: &'static str, plural: &'static str) -> Resource {
         Resource { is_custom: true, ..Resource::builtin(api, plural) }
     }
 
-    /// The same, which a server may have in another API instead. Watches look there, too.
+    /// Adds an alternative API and plural name under which a server may serve the kind. Watches try it too.
     #[must_use]
     pub fn or_in(mut self, api: &'static str, plural: &'static str) -> Resource {
         self.others.push(Place { api, plural });
@@ -88,14 +88,14 @@ impl Resource {
         self
     }
 
-    /// Those in a namespace.
+    /// Selects only the objects in `namespace`.
     #[must_use]
     pub fn in_namespace(mut self, namespace: &str) -> Resource {
         self.namespace = Some(namespace.into());
         self
     }
 
-    /// Those with this value in a field, such as `spec.nodeName`.
+    /// Selects only the objects that have this value in a field, such as `spec.nodeName`.
     #[must_use]
     pub fn with_field(mut self, field: &str, value: &str) -> Resource {
         self.selector = Some(format!("fieldSelector={}", encode(&format!("{field}={value}"))));
@@ -103,7 +103,7 @@ impl Resource {
         self
     }
 
-    /// Those with this label.
+    /// Selects only the objects that have this label and value.
     #[must_use]
     pub fn with_label(mut self, label: &str, value: &str) -> Resource {
         self.selector = Some(format!("labelSelector={}", encode(&format!("{label}={value}"))));
@@ -111,26 +111,26 @@ impl Resource {
         self
     }
 
-    /// Only their metadata.
+    /// Requests only the objects' metadata.
     #[must_use]
     pub fn metadata_only(mut self) -> Resource {
         self.is_metadata_only = true;
         self
     }
 
-    /// Where the server does not have the kind, there are none.
+    /// Marks the kind as optional: if the server does not serve it, it is treated as having no objects.
     #[must_use]
     pub fn optional(mut self) -> Resource {
         self.is_optional = true;
         self
     }
 
-    /// Where most servers have it.
+    /// Returns the kind's primary API location.
     pub(crate) fn first(&self) -> Place {
         self.first
     }
 
-    /// Where a server may have it, counted from 0; None if there is no such place.
+    /// Returns the API location at `position`, where 0 is the primary one, or `None` if `position` is out of range.
     pub(crate) fn place(&self, position: usize) -> Option<Place> {
         match position.checked_sub(1) {
             None => Some(self.first),
@@ -138,12 +138,12 @@ impl Resource {
         }
     }
 
-    /// Returns all places where a server may have the kind.
+    /// Returns all API locations where a server may serve the kind.
     pub(crate) fn places(&self) -> impl Iterator<Item = Place> {
         [self.first].into_iter().chain(self.others.iter().copied())
     }
 
-    /// Whether an object of the kind is one of them.
+    /// Returns true if an object matches the selector, or if there is no selector.
     pub(crate) fn has(&self, object: &Value) -> bool {
         let is_value = |(place, value): &(String, String)| {
             object.pointer(place).and_then(Value::as_str) == Some(value.as_str())
@@ -151,7 +151,7 @@ impl Resource {
         self.selected.as_ref().is_none_or(is_value)
     }
 
-    /// The path of all of them.
+    /// Returns the path of the collection.
     pub(crate) fn path(&self, Place { api, plural }: Place) -> String {
         match &self.namespace {
             Some(namespace) => format!("{api}/namespaces/{namespace}/{plural}"),
@@ -159,7 +159,7 @@ impl Resource {
         }
     }
 
-    /// The path of one, named `NAMESPACE/NAME` if it lives in a namespace.
+    /// Returns the path of one object. For a namespaced object, `name` may be `NAMESPACE/NAME`.
     pub(crate) fn object_path(&self, place: Place, name: &str) -> String {
         match name.split_once('/') {
             Some((namespace, name)) => {
@@ -169,19 +169,21 @@ impl Resource {
         }
     }
 
-    /// The path of the kind's definition. None for optional kinds: others install them, and clients may not read those.
+    /// Returns the path of the kind's CustomResourceDefinition. Returns `None` for built-in kinds and for optional kinds, whose
+    /// definitions belong to other software and which the client may not be allowed to read.
     pub(crate) fn definition(&self, place: Place) -> Option<String> {
         let is_required = self.is_custom && !self.is_optional;
         place.definition().filter(|_| is_required).map(|name| format!("{DEFINITIONS}/{name}"))
     }
 
-    /// A page of the list, which goes on from this token.
+    /// Returns the URL path of one page of the list. `token` is the previous page's continue token.
     pub(crate) fn page(&self, place: Place, token: Option<&str>) -> String {
         let token = token.map(|token| format!("&continue={}", encode(token)));
         self.query(place, &format!("limit={PAGE}{}", token.unwrap_or_default()))
     }
 
-    /// A watch from a state on; without one the server lists everything first.
+    /// Returns the URL path of a watch that starts at the resource version `from`. Without `from`, the server first sends all
+    /// existing objects.
     pub(crate) fn watch(&self, place: Place, from: Option<&str>, seconds: u64) -> String {
         let start = match from {
             Some(version) => format!("resourceVersion={}", encode(version)),
@@ -195,7 +197,7 @@ impl Resource {
         format!("{}?{query}{selector}", self.path(place))
     }
 
-    /// The form in which objects are wanted, as a list or one by one.
+    /// Returns the `Accept` header value for a list or for single objects.
     pub(crate) fn accept(&self, is_list: bool) -> &'static str {
         match (self.is_metadata_only, is_list) {
             (true, true) => METADATA_LIST,
@@ -205,13 +207,13 @@ impl Resource {
     }
 }
 
-/// Writes what is no letter, digit or one of `-._~` by its number (RFC 3986, section 2).
+/// Percent-encodes every byte except letters, digits and `-._~` (RFC 3986, section 2).
 fn encode(text: &str) -> String {
     let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {
             b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => encoded.push(byte.into()),
-            // Writing to a text does not fail.
+            // Writing to a `String` cannot fail.
             _ => drop(write!(encoded, "%{byte:02X}")),
         }
     }

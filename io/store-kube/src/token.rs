@@ -1,7 +1,8 @@
-//! A bearer token in a file, as that of a pod's service account, which its kubelet replaces about once an hour.
+//! A bearer token that is read from a file, such as a pod's service account token, which the kubelet replaces about once an
+//! hour.
 //!
-//! `kube` reads such a file once a minute, so that the API server would refuse a revoked token for that long. Agents send few
-//! requests, as watches last for minutes: each reads the file.
+//! The `kube` crate rereads such a file only once a minute, so requests would fail for that long after a token is revoked. Here
+//! every request reads the file. That is cheap, because watches last for minutes and agents send few requests.
 
 use std::fs;
 use std::io;
@@ -13,14 +14,15 @@ use kube::config::AuthInfo;
 
 use crate::ConfigError;
 
-/// The file, and the token that it had last.
+/// A token file, and the last token that was read from it.
 pub(crate) struct TokenFile {
     path: PathBuf,
     last: Mutex<HeaderValue>,
 }
 
 impl TokenFile {
-    /// Opens the file that these credentials name. None if they name none, or have a token or password, which comes first.
+    /// Opens the token file that the credentials name. Returns `None` if they name no file, or contain a token or password,
+    /// which takes precedence.
     pub(crate) fn open(credentials: &AuthInfo) -> Result<Option<TokenFile>, ConfigError> {
         let has_others = credentials.token.is_some() || credentials.password.is_some();
         let Some(path) = credentials.token_file.as_ref().filter(|_| !has_others) else { return Ok(None) };
@@ -46,7 +48,7 @@ fn read(path: &Path) -> io::Result<HeaderValue> {
     let text = fs::read_to_string(path)?;
     let token = Some(text.trim()).filter(|token| !token.is_empty());
     let header = token.and_then(|token| HeaderValue::try_from(format!("Bearer {token}")).ok());
-    let mut header = header.ok_or_else(|| io::Error::other("it must have one line, with the token"))?;
+    let mut header = header.ok_or_else(|| io::Error::other("the file must contain the token on a single line"))?;
     header.set_sensitive(true);
     Ok(header)
 }

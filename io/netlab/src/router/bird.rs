@@ -1,4 +1,4 @@
-//! BIRD 2.
+//! Configuration and command line of BIRD 2.
 
 use std::process::Command;
 
@@ -16,8 +16,8 @@ pub(super) fn daemons(setup: &Setup<'_>) -> Result<Vec<Daemon>> {
     Ok(vec![Daemon { command, socket: Some(socket), orders: Vec::new() }])
 }
 
-/// The nodes connect. After an error BIRD would refuse them for a minute. With its own multiplier of 5 they would notice a
-/// failure after a second.
+/// Returns BIRD's configuration. BIRD is passive: the nodes open the sessions. Two defaults are overridden: BIRD would refuse
+/// sessions for a minute after an error, and with its BFD multiplier of 5, nodes would take a second to detect a failure.
 pub(super) fn config(setup: &Setup<'_>) -> String {
     let (asn, node_as, id) = (setup.router.asn, setup.node_as, setup.router_id());
     let mut text = format!(

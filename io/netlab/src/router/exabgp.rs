@@ -1,4 +1,5 @@
-//! ExaBGP. It announces what it is told, has no table, and writes every message that it receives into a file as JSON.
+//! Configuration and command line of ExaBGP. It announces the configured routes, has no routing table, and writes every
+//! received message to a file as JSON.
 
 use std::process::Command;
 
@@ -8,7 +9,7 @@ use tartan_model::Family;
 use super::{Daemon, Setup};
 
 pub(super) const PROGRAM: &str = "/usr/sbin/exabgp";
-/// The messages, one a line.
+/// Name of the file that holds the received messages, one per line.
 const RECEIVED: &str = "received.json";
 
 pub(super) fn daemons(setup: &Setup<'_>) -> Result<Vec<Daemon>> {
@@ -18,13 +19,14 @@ pub(super) fn daemons(setup: &Setup<'_>) -> Result<Vec<Daemon>> {
     command.arg(config).env("exabgp_tcp_bind", addresses.join(" ")).envs([
         ("exabgp_daemon_user", "root"),
         ("exabgp_log_destination", "stdout"),
-        // The pipes of its command line are the machine's, and not the router's.
+        // Disable the CLI: its named pipes are shared by the whole machine, not private to this router.
         ("exabgp_api_cli", "false"),
     ]);
     Ok(vec![Daemon { command, socket: None, orders: Vec::new() }])
 }
 
-/// The nodes connect. It has to know each by its address, so that it does not speak with nodes that are added later.
+/// Returns ExaBGP's configuration. ExaBGP is passive: the nodes open the sessions. Each node must be listed by address, so
+/// nodes that are added later get no session.
 pub(super) fn config(setup: &Setup<'_>) -> String {
     let (asn, node_as, id) = (setup.router.asn, setup.node_as, setup.router_id());
     let file = setup.folder.join(RECEIVED);

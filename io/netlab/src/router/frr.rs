@@ -1,4 +1,4 @@
-//! FRRouting: its bgpd, bfdd for BFD, and zebra, which writes the routes into the kernel.
+//! Configuration and command lines of FRRouting: bgpd, bfdd for BFD, and zebra, which installs the routes in the kernel.
 
 use std::os::unix::fs::chown;
 use std::process::Command;
@@ -11,16 +11,17 @@ use super::{Daemon, Neighbor, Setup};
 pub(super) const PROGRAM: &str = "/usr/lib/frr/bgpd";
 const BFDD: &str = "/usr/lib/frr/bfdd";
 const ZEBRA: &str = "/usr/lib/frr/zebra";
-/// With its own interval of 300 ms, nodes would notice a failure after nearly a second.
+/// Configuration of bfdd. With its default interval of 300 ms, nodes would take nearly a second to detect a failure.
 const BFD: &str = "bfd\n profile nodes\n  transmit-interval 200\n  receive-interval 200\n";
 
 pub(super) fn daemons(setup: &Setup<'_>) -> Result<Vec<Daemon>> {
-    // They give up root before they make their files.
+    // FRR's daemons drop root privileges before they create their files, so the user `frr` must own the directory.
     let user = User::from_name("frr")?.context("user frr does not exist; FRR needs it to run")?;
     chown(setup.folder, Some(user.uid.as_raw()), Some(user.gid.as_raw()))?;
     let mut bfdd = daemon(setup, BFDD, "bfdd", BFD, "bfdd.vty")?;
     bfdd.command.arg("--bfdctl").arg(setup.folder.join("bfdd.sock"));
-    // The others reach each other through zebra. One that does not find it looks again after 10 s only (lib/zclient.c).
+    // Start zebra first, because the other daemons communicate through it. A daemon that cannot reach zebra waits 10 s before
+    // it retries (lib/zclient.c).
     Ok(vec![
         daemon(setup, ZEBRA, "zebra", "hostname zebra\n", "zserv.api")?,
         bfdd,
@@ -37,7 +38,7 @@ fn daemon(setup: &Setup<'_>, program: &str, name: &str, config: &str, socket: &s
     Ok(Daemon { command, socket: Some(setup.folder.join(socket)), orders: Vec::new() })
 }
 
-/// Each session has the routes of its own family, as with BIRD.
+/// Returns bgpd's configuration. As with BIRD, each session carries only the routes of its own address family.
 pub(super) fn config(setup: &Setup<'_>) -> String {
     let (asn, node_as, id) = (setup.router.asn, setup.node_as, setup.router_id());
     let mut text = format!(

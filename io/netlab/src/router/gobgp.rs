@@ -1,4 +1,5 @@
-//! GoBGP. Without zebra it does not write into the kernel: nothing is forwarded by its routes.
+//! Configuration and command line of GoBGP. Without zebra it installs no routes in the kernel, so the router does not forward
+//! by them.
 
 use std::process::Command;
 
@@ -7,7 +8,7 @@ use anyhow::Result;
 use super::{Daemon, Setup};
 
 pub(super) const PROGRAM: &str = "/usr/bin/gobgpd";
-/// Asks it, and gives it orders.
+/// GoBGP's command-line client.
 const CLIENT: &str = "/usr/bin/gobgp";
 
 pub(super) fn daemons(setup: &Setup<'_>) -> Result<Vec<Daemon>> {
@@ -16,7 +17,7 @@ pub(super) fn daemons(setup: &Setup<'_>) -> Result<Vec<Daemon>> {
     let place = format!("unix://{}", socket.display());
     let mut command = Command::new(PROGRAM);
     command.arg("-f").arg(config).args(["--pprof-disable", "--log-plain", "--api-hosts", &place]);
-    // Its configuration has no routes.
+    // GoBGP's configuration file cannot contain routes, so they are added with the client.
     let orders = setup.router.networks.iter().map(|own| {
         let mut order = Command::new(CLIENT);
         order.args(["--target", &place, "global", "rib", "add"]);
@@ -26,7 +27,7 @@ pub(super) fn daemons(setup: &Setup<'_>) -> Result<Vec<Daemon>> {
     Ok(vec![Daemon { command, orders: orders.collect(), socket: Some(socket) }])
 }
 
-/// A session has the routes of its own family unless told otherwise.
+/// Returns GoBGP's configuration. By default, each session carries only the routes of its own address family.
 pub(super) fn config(setup: &Setup<'_>) -> String {
     let (asn, node_as, id) = (setup.router.asn, setup.node_as, setup.router_id());
     let mut text = format!(

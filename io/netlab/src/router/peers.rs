@@ -1,4 +1,4 @@
-//! What the agents know of the lab's routers: whom nodes speak with, and whether sessions are up.
+//! Configures the lab's routers as BGP peers of the nodes, and checks the sessions through the agents.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -14,12 +14,12 @@ use crate::error::{Unreachable, Usage};
 use crate::names::LabName;
 use crate::{agent, process, state};
 
-/// The network that nodes are in, and whose routers the lab adds to.
+/// Name of the ClusterNetwork that the lab adds its routers to.
 const NETWORK: &str = "default";
-/// How long the sessions may take to come up: routers wait some seconds between attempts.
+/// Maximum time for the BGP sessions to come up. Routers wait several seconds between connection attempts.
 const SESSIONS: Duration = Duration::from_secs(30);
 
-/// The lab's network, as an agent has it.
+/// Fetches the lab's ClusterNetwork from an agent.
 pub(super) fn network(lab: &LabName) -> Result<ClusterNetwork> {
     let request = Request::Get { kind: ObjectKind::ClusterNetwork, name: Some(NETWORK.into()) };
     let objects: Vec<Object> = ask_first(lab, &request)?;
@@ -35,7 +35,7 @@ pub(super) fn bgp(network: &ClusterNetwork) -> Result<Bgp> {
     bgp.with_context(|| Usage("this lab has no BGP; bring one up: tartan lab up --preset calico".into()))
 }
 
-/// Sends a request to the first agent that runs.
+/// Sends a request to the first running agent.
 pub(crate) fn ask_first<T: serde::de::DeserializeOwned>(lab: &LabName, request: &Request) -> Result<T> {
     let state = state::load(lab)?;
     let first =
@@ -43,7 +43,7 @@ pub(crate) fn ask_first<T: serde::de::DeserializeOwned>(lab: &LabName, request: 
     agent::ask(lab, &first.name, request, ANSWER)
 }
 
-/// Changes with which routers the nodes speak.
+/// Applies `change` to the list of routers that the nodes peer with.
 pub(super) fn change_peers(lab: &LabName, change: impl FnOnce(&mut Vec<BgpRouter>)) -> Result<()> {
     let mut network = network(lab)?;
     let mut bgp = bgp(&network)?;
@@ -53,7 +53,8 @@ pub(super) fn change_peers(lab: &LabName, change: impl FnOnce(&mut Vec<BgpRouter
     ask_first::<Vec<Applied>>(lab, &Request::Apply { objects }).map(drop)
 }
 
-/// Waits for the nodes of the router's link: others do not use its routes.
+/// Waits until every running node on the router's link has an established session with the router and has received routes.
+/// Nodes on other links do not use the router's routes.
 pub(super) fn wait_for_sessions(lab: &LabName, router: &Router) -> Result<()> {
     let state = state::load(lab)?;
     let link = |index: u32| state.layout().link_by(index, router.uplink);

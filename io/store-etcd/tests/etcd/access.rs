@@ -1,4 +1,4 @@
-//! TLS, client certificates, users; and what is told when they do not fit.
+//! Tests TLS, client certificates and user authentication, and the error messages when they are misconfigured.
 
 use std::fs;
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use tartan_testkit::store_suite::PATIENCE;
 use tartan_testkit::store_suite::put;
 use tartan_testkit::wait_until;
 
-/// An authority and what it has issued, as files.
+/// A test certificate authority, with a directory for the files that it issues.
 struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     folder: tempfile::TempDir,
@@ -33,7 +33,7 @@ impl Authority {
         self.folder.path().join("ca.pem")
     }
 
-    /// A certificate for a name or address, and its key.
+    /// Issues a certificate for a host name or address. Returns the paths of the certificate and its key.
     fn issue(&self, name: &str, subject: &str) -> (PathBuf, PathBuf) {
         let key = KeyPair::generate().unwrap();
         let cert =
@@ -46,7 +46,7 @@ impl Authority {
     }
 }
 
-/// An etcd whose certificate is for this subject.
+/// Starts an etcd with TLS, whose certificate is issued for `subject`.
 fn secure(authority: &Authority, subject: &str, more: &[&str]) -> Cluster {
     let (cert, key) = authority.issue("server", subject);
     let mut flags = vec!["--cert-file".into(), text(&cert), "--key-file".into(), text(&key)];
@@ -60,8 +60,9 @@ fn text(path: &std::path::Path) -> String {
     path.to_str().unwrap().into()
 }
 
-/// It cannot be used, and says this. Asked again while it says something else: a server that has just begun to listen may not
-/// serve yet, and one that does not understand a word may reset the connection before what it answered is read.
+/// Waits until listing fails with an error that contains `word`, and returns the error text. Other errors are retried: a server
+/// that has just started may not serve yet, and one that gets the wrong protocol may reset the connection before its reply is
+/// read.
 fn refused(cluster: &Cluster, files: &EtcdFiles, word: &str) -> String {
     let store = cluster.open_by(files);
     let mut told = String::new();
@@ -76,7 +77,7 @@ fn refused(cluster: &Cluster, files: &EtcdFiles, word: &str) -> String {
 
 fn serves(cluster: &Cluster, files: &EtcdFiles) {
     let store = cluster.open_by(files);
-    wait_until("it serves", PATIENCE, || store.list("").is_ok());
+    wait_until("etcd serves", PATIENCE, || store.list("").is_ok());
     let revision = put(&store, "a", "1");
     assert_eq!(store.get("a").unwrap().unwrap().revision, revision);
     assert!(store.watch("", revision).unwrap().changes().is_ok());
@@ -92,7 +93,7 @@ fn a_ca_alone_encrypts_and_another_ca_or_name_is_refused() {
     serves(&cluster, &by_ca(authority.ca()));
     refused(&cluster, &by_ca(other.ca()), "etcd's certificate is not signed by a CA in etcd_ca");
     refused(&cluster, &EtcdFiles::default(), "for TLS set etcd_ca");
-    // A bundle of several authorities.
+    // A CA bundle with several authorities also works.
     let bundle = authority.folder.path().join("bundle.pem");
     let texts = [other.ca(), authority.ca()].map(|path| fs::read_to_string(path).unwrap());
     fs::write(&bundle, texts.concat()).unwrap();
@@ -125,7 +126,7 @@ fn a_client_certificate_is_shown_and_its_absence_told() {
     refused(&cluster, &files, "check etcd_cert");
 }
 
-/// As tools that renew certificates do it: one file after the other, and nobody restarts the agent.
+/// Replaces the files one after the other without restarting the client, as certificate renewal tools do.
 #[test]
 fn a_renewed_certificate_is_used_without_a_restart() {
     let (authority, stranger) = (Authority::new(), Authority::new());
@@ -142,9 +143,9 @@ fn a_renewed_certificate_is_used_without_a_restart() {
     assert!(store.list("").is_err());
     let (new_cert, new_key) = authority.issue("client", "n1");
     fs::copy(new_cert, cert).unwrap();
-    assert!(store.list("").is_err(), "the key is not its own yet");
+    assert!(store.list("").is_err(), "the old key does not match the new certificate");
     fs::copy(new_key, key).unwrap();
-    wait_until("it is let in", PATIENCE, || store.list("").is_ok());
+    wait_until("the new certificate is accepted", PATIENCE, || store.list("").is_ok());
 }
 
 #[test]
@@ -178,17 +179,17 @@ fn a_user_with_a_password_and_only_the_rights_it_needs() {
     let store = cluster.open_by(&login("tartan", "hush"));
     assert!(!format!("{store:?}").contains("hush"));
 
-    // A token of before is asked for anew: by a restart, which forgets all, and by a change of rights.
+    // The client must log in again when its token becomes invalid: after a change of roles, and after etcd restarts.
     put(&store, "b", "1");
     root(&cluster, &["role", "add", "other"]);
     put(&store, "b", "2");
     let mut cluster = cluster;
     cluster.stop(0);
     cluster.start_all();
-    wait_until("it serves again", PATIENCE, || store.get("b").is_ok());
-    // Somebody who lets in without asking is no trouble to who would tell.
+    wait_until("etcd serves again", PATIENCE, || store.get("b").is_ok());
+    // A client with credentials keeps working when authentication is disabled.
     root(&cluster, &["auth", "disable"]);
-    wait_until("it serves still", PATIENCE, || store.get("b").is_ok());
+    wait_until("etcd serves without authentication", PATIENCE, || store.get("b").is_ok());
     let login = EtcdFiles {
         user: Some("tartan".into()),
         password: Some(cluster.folder.path().join("hush")),
@@ -197,7 +198,7 @@ fn a_user_with_a_password_and_only_the_rights_it_needs() {
     serves(&cluster, &login);
 }
 
-/// In the order in which careful people do it: users first, then clients with passwords, then authentication.
+/// Follows the recommended order: create the users, give the clients their passwords, then enable authentication.
 #[test]
 fn authentication_is_switched_on_under_clients_that_run() {
     let cluster = Cluster::start(1);
@@ -222,13 +223,13 @@ fn authentication_is_switched_on_under_clients_that_run() {
     put(&store, "b", "2");
     store.renew_lease("n1", "a", term).unwrap();
 
-    // Another password holds as soon as it is in the file.
+    // A new password takes effect as soon as it is written to the file.
     root(&cluster, &["user", "delete", "tartan"]);
     root(&cluster, &["user", "add", "tartan:renewed"]);
     root(&cluster, &["user", "grant-role", "tartan", "tartan"]);
     assert!(store.get("b").is_err());
     fs::write(cluster.folder.path().join("hush"), "renewed\n").unwrap();
-    wait_until("it logs in again", PATIENCE, || store.get("b").is_ok());
+    wait_until("the client logs in again", PATIENCE, || store.get("b").is_ok());
 }
 
 fn root(cluster: &Cluster, args: &[&str]) {

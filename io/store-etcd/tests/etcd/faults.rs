@@ -1,4 +1,4 @@
-//! Servers that die, hang, and lose their leader.
+//! Tests with etcd servers that die, hang, or lose their leader.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -14,7 +14,7 @@ use tartan_testkit::store_suite::PATIENCE;
 use tartan_testkit::store_suite::{put, woken};
 use tartan_testkit::wait_until;
 
-/// A ceiling of a call: its deadline, and a busy machine.
+/// Upper bound for the duration of a call: its deadline plus a margin for a busy machine.
 const CEILING: Duration = Duration::from_secs(10);
 
 fn saw(watch: &mut dyn Watch, key: &str) -> bool {
@@ -41,12 +41,12 @@ fn without_a_server_every_call_fails_in_time_and_says_so() {
         assert!(store.leases().is_err());
         if hang {
             cluster.signal(0, Signal::SIGCONT);
-            wait_until("it serves again", PATIENCE, || store.get("a").is_ok());
+            wait_until("etcd serves again", PATIENCE, || store.get("a").is_ok());
         }
     }
 }
 
-/// What accepts every connection and says nothing; its port.
+/// Returns a listener that lets clients connect but never responds, and its port.
 fn mute() -> (TcpListener, u16) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -60,12 +60,12 @@ fn connecting_is_within_the_deadline_of_whoever_asks() {
     let url = format!("etcd://{}", hosts.join(","));
     let store = Etcd::open(url.parse().unwrap(), &EtcdFiles::default()).unwrap();
     let begin = Instant::now();
-    // It has three seconds. If each server got two, they would take longer than the ceiling.
+    // The call's deadline is 3 s. If each of the 8 servers were given 2 s, the call would exceed the bound.
     store.leases().unwrap_err();
     assert!(begin.elapsed() < CEILING, "{:?}", begin.elapsed());
 }
 
-/// A line to a server by which 16 KiB come each 64 ms; its port.
+/// Starts a proxy to the port `server` that limits responses to 16 KiB per 64 ms. Returns the proxy's port.
 fn narrow(server: u16) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -101,7 +101,7 @@ fn a_page_that_takes_longer_than_one_attempt_is_listed_all_the_same() {
     let store = Etcd::open(url.parse().unwrap(), &EtcdFiles::default()).unwrap();
     let begin = Instant::now();
     assert_eq!(store.list("k/").unwrap().entries.len(), 100);
-    assert!(begin.elapsed() > Duration::from_secs(3), "it is not narrow: {:?}", begin.elapsed());
+    assert!(begin.elapsed() > Duration::from_secs(3), "the proxy did not slow the listing down: {:?}", begin.elapsed());
 }
 
 #[test]
@@ -124,28 +124,28 @@ fn a_watch_goes_on_after_a_restart_and_misses_nothing() {
     let mut watch = reader.watch("", reader.list("").unwrap().revision).unwrap();
     assert_eq!(watch.changes().unwrap(), []);
     cluster.stop(0);
-    assert!(woken(&*watch, CEILING), "that it broke is told");
+    assert!(woken(&*watch, CEILING), "the broken stream wakes the watch");
     assert!(matches!(watch.changes(), Err(StoreError::Unavailable { .. })));
-    assert!(matches!(watch.changes(), Err(StoreError::Unavailable { .. })), "as long as it is broken");
+    assert!(matches!(watch.changes(), Err(StoreError::Unavailable { .. })), "the error persists while the stream is broken");
     cluster.start_all();
-    // Written before the watch is back, or after.
-    wait_until("it is written", PATIENCE, || writer.put("a", b"1", Expect::Any, Durability::Crash).is_ok());
-    wait_until("it is seen", PATIENCE, || saw(&mut *watch, "a"));
+    // The write may happen before or after the watch reconnects. It must be delivered in both cases.
+    wait_until("the write succeeds", PATIENCE, || writer.put("a", b"1", Expect::Any, Durability::Crash).is_ok());
+    wait_until("the watch delivers the change", PATIENCE, || saw(&mut *watch, "a"));
     put(&writer, "b", "1");
-    wait_until("it is seen", PATIENCE, || saw(&mut *watch, "b"));
+    wait_until("the watch delivers the change", PATIENCE, || saw(&mut *watch, "b"));
 }
 
 #[test]
 fn a_watch_on_a_server_that_hangs_goes_on_at_another() {
     let cluster = Cluster::start(3);
     let (writer, reader) = (cluster.open(), cluster.open());
-    wait_until("it is written", PATIENCE, || writer.put("a", b"1", Expect::Any, Durability::Crash).is_ok());
-    // Both use the first endpoint.
+    wait_until("the write succeeds", PATIENCE, || writer.put("a", b"1", Expect::Any, Durability::Crash).is_ok());
+    // Both clients use the first endpoint, which is about to be frozen.
     let mut watch = reader.watch("", reader.list("").unwrap().revision).unwrap();
     cluster.signal(0, Signal::SIGSTOP);
-    wait_until("it is written", PATIENCE, || writer.put("b", b"1", Expect::Any, Durability::Crash).is_ok());
+    wait_until("the write succeeds", PATIENCE, || writer.put("b", b"1", Expect::Any, Durability::Crash).is_ok());
     let begin = Instant::now();
-    wait_until("it is seen", PATIENCE, || saw(&mut *watch, "b"));
+    wait_until("the watch delivers the change", PATIENCE, || saw(&mut *watch, "b"));
     eprintln!("seen after {:?}", begin.elapsed());
     cluster.signal(0, Signal::SIGCONT);
 }
@@ -159,11 +159,11 @@ fn three_members_that_lose_one_after_the_other_serve_and_keep_leases() {
     for number in 0..3 {
         cluster.stop(number);
         let key = format!("k{number}");
-        wait_until("it is written", PATIENCE, || {
+        wait_until("the write succeeds", PATIENCE, || {
             store.put(&key, b"", Expect::Any, Durability::Crash).is_ok()
         });
-        wait_until("it is seen", PATIENCE, || saw(&mut *watch, &key));
-        wait_until("it is renewed", PATIENCE, || {
+        wait_until("the watch delivers the change", PATIENCE, || saw(&mut *watch, &key));
+        wait_until("the lease is renewed", PATIENCE, || {
             store.renew_lease("n1", "id-1", Duration::from_secs(15)).is_ok()
         });
         cluster.start_one(number);
@@ -179,7 +179,7 @@ fn three_members_that_lose_one_after_the_other_serve_and_keep_leases() {
     assert_eq!(store.list("k").unwrap().entries.len(), 3);
 }
 
-/// A member without the others tells nothing, and says so.
+/// A member without a quorum must report an error instead of serving stale data.
 #[test]
 fn a_member_that_is_cut_off_from_the_majority_is_no_store() {
     let mut cluster = Cluster::start(3);
@@ -188,15 +188,15 @@ fn a_member_that_is_cut_off_from_the_majority_is_no_store() {
     assert!(watch.changes().is_ok());
     cluster.stop(1);
     cluster.stop(2);
-    wait_until("the watch says so", PATIENCE, || {
+    wait_until("the watch reports the outage", PATIENCE, || {
         matches!(watch.changes(), Err(StoreError::Unavailable { .. }))
     });
-    assert!(store.get("a").is_err(), "no old state is told");
+    assert!(store.get("a").is_err(), "stale data must not be returned");
     cluster.start_one(1);
     wait_until("two of three serve", PATIENCE, || {
         store.put("a", b"1", Expect::Any, Durability::Crash).is_ok()
     });
-    wait_until("it is seen", PATIENCE, || saw(&mut *watch, "a"));
+    wait_until("the watch delivers the change", PATIENCE, || saw(&mut *watch, "a"));
 }
 
 #[test]
@@ -204,12 +204,13 @@ fn a_swap_whose_answer_was_lost_is_told_as_done_once() {
     let cluster = Cluster::start(1);
     let store = cluster.open();
     let written = AtomicUsize::new(0);
-    // The answers of some are lost in the hanging, and what was asked twice must not be told as lost to ourselves.
+    // Freezing the server makes some responses time out. The retried write must not be reported as a conflict with its own
+    // first attempt.
     thread::scope(|scope| {
         let hang = scope.spawn(|| {
             for _ in 0..3 {
                 let enough = written.load(Ordering::Relaxed) + 5;
-                wait_until("some are written", PATIENCE, || written.load(Ordering::Relaxed) >= enough);
+                wait_until("five more writes succeed", PATIENCE, || written.load(Ordering::Relaxed) >= enough);
                 cluster.signal(0, Signal::SIGSTOP);
                 thread::sleep(Duration::from_millis(2500));
                 cluster.signal(0, Signal::SIGCONT);
@@ -227,7 +228,7 @@ fn a_swap_whose_answer_was_lost_is_told_as_done_once() {
             }
             let key = format!("gone/{number}");
             if store.put(&key, b"", Expect::Any, Durability::Crash).is_ok() {
-                assert!(!matches!(store.delete(&key, Expect::Any), Ok(None)), "{key} was there");
+                assert!(!matches!(store.delete(&key, Expect::Any), Ok(None)), "{key} existed before the delete");
             }
             number += 1;
         }

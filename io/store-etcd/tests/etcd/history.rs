@@ -1,4 +1,4 @@
-//! A store that is not what it was is told as such; one that only was away is not.
+//! Tests that a wiped or restored store is reported as a new history, and that a mere outage is not.
 
 use std::fs;
 
@@ -10,7 +10,7 @@ use tartan_testkit::wait_until;
 
 fn history(store: &dyn Store) -> History {
     let mut found = None;
-    wait_until("etcd lists", PATIENCE, || {
+    wait_until("listing succeeds", PATIENCE, || {
         found = store.list("").ok();
         found.is_some()
     });
@@ -31,7 +31,7 @@ fn a_restart_and_other_clients_are_the_same_history() {
     assert_eq!(history(&cluster.open()).store, before.store);
 }
 
-/// With the same flags the cluster has the same id as before.
+/// A cluster that is recreated with the same flags has the same cluster ID, so only the marker reveals the wipe.
 #[test]
 fn a_wiped_store_is_another_and_its_watches_end() {
     let mut cluster = Cluster::start(1);
@@ -44,7 +44,7 @@ fn a_wiped_store_is_another_and_its_watches_end() {
     assert_eq!(watch.changes().unwrap(), []);
     cluster.wipe();
     cluster.start_all();
-    // Another agent is quicker, and its revisions outrun those of before.
+    // Another agent connects first, and pushes the revision past the old one.
     let other = cluster.open();
     wait_until("etcd serves", PATIENCE, || other.list("").is_ok());
     for count in 0..40 {
@@ -53,7 +53,7 @@ fn a_wiped_store_is_another_and_its_watches_end() {
     wait_until("the watch ends", PATIENCE, || matches!(watch.changes(), Err(StoreError::Compacted)));
     let after = history(&store);
     assert_ne!(after.store, before.store);
-    assert_eq!(history(&store), after, "that is what there is now");
+    assert_eq!(history(&store), after, "the new history is stable");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Leases by etcd's own, of which none is left over.
+//! Tests named leases on top of etcd's leases, and that no etcd lease is leaked.
 
 use std::thread;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use crate::server::Cluster;
 use tartan_store::Store;
 use tartan_testkit::store_suite::lease::LONG;
 
-/// etcd's own leases.
+/// Returns the number of leases that exist in etcd.
 fn etcd_leases(cluster: &Cluster) -> usize {
     cluster.ctl(&["lease", "list"]).lines().count() - 1
 }
@@ -19,7 +19,7 @@ fn a_name_has_one_lease_of_etcds_whoever_takes_it_and_none_when_released() {
     for _ in 0..3 {
         one.take_lease("node/n1", "id-1", LONG, false).unwrap();
     }
-    // As an agent that was restarted: its lease of before goes on.
+    // A new client with the same holder ID, like a restarted agent, reuses the existing lease.
     cluster.open().take_lease("node/n1", "id-1", LONG, false).unwrap();
     assert_eq!(etcd_leases(&cluster), 1);
     other.take_lease("node/n1", "id-2", LONG, false).unwrap_err();
@@ -31,7 +31,7 @@ fn a_name_has_one_lease_of_etcds_whoever_takes_it_and_none_when_released() {
     thread::scope(|scope| {
         for id in 0..8 {
             let store = cluster.open();
-            // One of them gets it.
+            // Only one of the competing clients gets the lease.
             scope.spawn(move || store.take_lease("node/n1", &format!("id-{id}"), LONG, false).ok());
         }
     });
@@ -57,7 +57,7 @@ fn a_lease_that_etcd_prolongs_is_reported_with_its_real_term() {
     let mut cluster = Cluster::new(1, &flags, false);
     cluster.start_all();
     let store = cluster.open();
-    // Until it has elected itself it takes nothing.
+    // etcd serves no requests until it has elected itself leader.
     while store.list("").is_err() {}
     store.take_lease("n1", "id-1", Duration::from_secs(1), false).unwrap();
     assert_eq!(store.leases().unwrap()[0].expires_in, Some(Duration::from_secs(3)));

@@ -1,6 +1,6 @@
-//! The etcd driver against Debian's `etcd-server`.
+//! Integration tests of the etcd backend against Debian's `etcd-server`.
 
-// Integration tests are always compiled for testing; saying so lets clippy see test code in the helpers, too.
+// `cfg(test)` is always true in integration tests. It is spelled out so that clippy treats the helpers as test code too.
 #[cfg(test)]
 mod access;
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! An etcd of its own for each test: one member or three, on ports that were free.
+//! Starts a separate etcd cluster for each test, with one or three members on free ports.
 
 use std::fs::{self, File};
 use std::net::{TcpListener, TcpStream, UdpSocket};
@@ -15,16 +15,16 @@ use tartan_testkit::store_suite::PATIENCE;
 use tartan_testkit::store_suite::Shared;
 use tartan_testkit::wait_until;
 
-/// A cluster of etcd.
+/// A local etcd cluster for one test.
 pub(crate) struct Cluster {
     pub(crate) folder: tempfile::TempDir,
     pub(crate) members: Vec<Member>,
-    /// Flags of every member beside the usual ones.
+    /// Extra command-line flags for every member.
     flags: Vec<String>,
     tls: bool,
 }
 
-/// One server.
+/// One etcd server of the cluster.
 pub(crate) struct Member {
     name: String,
     pub(crate) port: u16,
@@ -34,17 +34,17 @@ pub(crate) struct Member {
 }
 
 impl Cluster {
-    /// A cluster without secrets that runs.
+    /// Starts a cluster without TLS or authentication, and waits until it serves requests.
     pub(crate) fn start(members: usize) -> Cluster {
         let mut cluster = Cluster::new(members, &[], false);
         cluster.start_all();
-        // It listens before it has a leader.
+        // etcd accepts connections before it has elected a leader.
         let store = cluster.open();
         wait_until("etcd serves", PATIENCE, || store.list("").is_ok());
         cluster
     }
 
-    /// One with flags of its own that is not started yet.
+    /// Configures a cluster with extra flags, without starting it.
     pub(crate) fn new(members: usize, flags: &[String], tls: bool) -> Cluster {
         let member = |number: usize| {
             let (port, peer, claim) = claim_ports();
@@ -75,7 +75,7 @@ impl Cluster {
         let member = &mut self.members[number];
         let client = format!("{scheme}://127.0.0.1:{}", member.port);
         let peer = format!("http://127.0.0.1:{}", member.peer);
-        // The server dies with the test, however that ends.
+        // `--pdeathsig` kills the server when the test exits, however it exits.
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL", "etcd", "--name", &member.name, "--data-dir"]).arg(&data);
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
@@ -87,7 +87,7 @@ impl Cluster {
         member.child = Some(command.spawn().expect("etcd is installed (Debian: etcd-server)"));
     }
 
-    /// Where a member keeps its data.
+    /// Returns a member's data directory.
     pub(crate) fn data(&self, number: usize) -> PathBuf {
         self.folder.path().join(&self.members[number].name)
     }
@@ -95,11 +95,11 @@ impl Cluster {
     pub(crate) fn signal(&self, number: usize, signal: Signal) {
         let child = self.members[number].child.as_ref().unwrap();
         kill(Pid::from_raw(child.id() as i32), signal).unwrap();
-        // Its threads hear of it one by one.
+        // The signal reaches the threads one by one, so wait until it has reached all.
         std::thread::sleep(Duration::from_millis(50));
     }
 
-    /// Kills a member, if it runs.
+    /// Kills a member if it is running.
     pub(crate) fn stop(&mut self, number: usize) {
         if let Some(mut child) = self.members[number].child.take() {
             child.kill().unwrap();
@@ -107,7 +107,7 @@ impl Cluster {
         }
     }
 
-    /// Kills all and takes away what they kept.
+    /// Kills all members and deletes their data.
     pub(crate) fn wipe(&mut self) {
         for number in 0..self.members.len() {
             self.stop(number);
@@ -115,7 +115,7 @@ impl Cluster {
         }
     }
 
-    /// Puts the state of a snapshot where the first member will look for its data.
+    /// Restores a snapshot into the first member's data directory.
     pub(crate) fn restore(&self, snapshot: &Path) {
         let member = &self.members[0];
         let (data, peer) = (self.data(0), format!("http://127.0.0.1:{}", member.peer));
@@ -133,7 +133,7 @@ impl Cluster {
         format!("etcd://{}", hosts.join(",")).parse().unwrap()
     }
 
-    /// One more client, as another agent would be.
+    /// Opens a new client, as another agent would.
     pub(crate) fn open(&self) -> Etcd {
         self.open_by(&EtcdFiles::default())
     }
@@ -142,7 +142,7 @@ impl Cluster {
         Etcd::open(self.url(), files).unwrap()
     }
 
-    /// Runs etcdctl, which must succeed, and gives its output.
+    /// Runs etcdctl and returns its output. Panics if it fails.
     pub(crate) fn ctl(&self, args: &[&str]) -> String {
         etcdctl(&format!("http://127.0.0.1:{}", self.members[0].port), args)
     }
@@ -153,7 +153,7 @@ impl Shared for Cluster {
         Box::new(self.open())
     }
 
-    /// etcd's terms are whole seconds, and its shortest is two.
+    /// Returns the shortest lease TTL. etcd counts TTLs in whole seconds, with a minimum of two.
     fn brief(&self) -> Duration {
         Duration::from_secs(2)
     }
@@ -181,9 +181,9 @@ pub(crate) fn etcdctl(endpoint: &str, args: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Claims two free ports, for clients and for members. No other test takes them while the socket is open: the UDP socket on the
-/// first one is the claim. No connection takes them either: they are below those that the kernel gives (32768 and on,
-/// `ip_local_port_range`).
+/// Reserves two free ports, one for clients and one for peers. A UDP socket on the first port marks the pair as taken, so other
+/// tests skip it while the socket is open. Outgoing connections cannot take them either, because they are below the ephemeral
+/// range (32768 and up, `ip_local_port_range`).
 fn claim_ports() -> (u16, u16, UdpSocket) {
     let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
     (12_000..32_000)

@@ -1,4 +1,4 @@
-//! Listings of an etcd that others use, too.
+//! Tests listings, including on an etcd that is shared with other applications.
 
 use std::thread;
 

@@ -1,4 +1,4 @@
-//! A watch on a store that forgets.
+//! Tests watches when etcd compacts its history.
 
 use std::thread;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tartan_testkit::store_suite::put;
 use tartan_testkit::store_suite::watch::{keys, quiet_watch};
 use tartan_testkit::wait_until;
 
-/// As beside Kubernetes or flannel: others change much, and compact.
+/// Simulates an etcd that is shared with Kubernetes or flannel, where other clients write often and compact.
 #[test]
 fn a_watch_goes_on_after_changes_of_others_were_compacted() {
     let flags = ["--experimental-watch-progress-notify-interval", "100ms"].map(String::from);
@@ -23,19 +23,19 @@ fn a_watch_goes_on_after_changes_of_others_were_compacted() {
         cluster.ctl(&["put", "/other", &count.to_string()]);
     }
     let newest = store.list("").unwrap().revision;
-    // Until etcd has told that nothing of ours has changed.
+    // Wait for a progress notification, which advances the watch past the other client's writes.
     thread::sleep(Duration::from_secs(2));
     cluster.ctl(&["compaction", &newest.to_string()]);
     cluster.stop(0);
     cluster.start_all();
-    wait_until("it is written", PATIENCE, || store.put("k", b"", Expect::Any, Durability::Crash).is_ok());
-    wait_until("it is seen", PATIENCE, || match watch.changes() {
-        Err(StoreError::Compacted) => panic!("everything is to be listed again"),
+    wait_until("the write succeeds", PATIENCE, || store.put("k", b"", Expect::Any, Durability::Crash).is_ok());
+    wait_until("the watch delivers the change", PATIENCE, || match watch.changes() {
+        Err(StoreError::Compacted) => panic!("the watch demands a full relist"),
         changes => changes.is_ok_and(|changes| keys(&changes) == ["k"]),
     });
 }
 
-/// A16.
+/// A watch that starts before a compacted revision reports `Compacted`, so that the caller lists again.
 #[test]
 fn a_watch_behind_a_compaction_is_told_to_list_anew() {
     let cluster = Cluster::start(1);
@@ -48,12 +48,12 @@ fn a_watch_behind_a_compaction_is_told_to_list_anew() {
     let mut live = quiet_watch(&store);
     cluster.ctl(&["compaction", &newest.to_string()]);
     let mut behind = store.watch("", first).unwrap();
-    wait_until("it is told", PATIENCE, || matches!(behind.changes(), Err(StoreError::Compacted)));
-    assert!(matches!(behind.changes(), Err(StoreError::Compacted)), "it stays so");
-    // A watch that was there goes on.
+    wait_until("the watch reports the compaction", PATIENCE, || matches!(behind.changes(), Err(StoreError::Compacted)));
+    assert!(matches!(behind.changes(), Err(StoreError::Compacted)), "the error persists");
+    // A watch that was already up to date continues.
     put(&store, "k", "5");
-    wait_until("it is seen", PATIENCE, || keys(&live.changes().unwrap()) == ["k"]);
-    // A listing goes on from where its watch does.
+    wait_until("the watch delivers the change", PATIENCE, || keys(&live.changes().unwrap()) == ["k"]);
+    // A watch from the revision of a new listing works.
     let listing = store.list("").unwrap();
     assert!(store.watch("", listing.revision).unwrap().changes().is_ok());
 }

@@ -25,7 +25,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     container: &container
-      # This pins the toolchain. Tests create network namespaces and load BPF programs.
+      # The image pins the Rust version. Tests need privileges to create network namespaces and load BPF programs.
       image: rust:1.95.0-bookworm
       options: --privileged --init
     steps:
@@ -49,7 +49,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # Upgrade tests build earlier commits.
+          # Fetches the whole history, because the upgrade tests build earlier commits.
           fetch-depth: 0
       - *micromamba
       - *components

@@ -3,7 +3,8 @@
 // The programs of the flow cache: one for the ingress and one for the egress of each kind of link.
 // docs/decisions/0035-flow-cache-repeats-the-kernel.md explains the design.
 //
-// This file is compiled twice. With WITH_GUARD, the program for a pod's ingress also guards the link, which needs Linux 6.4.
+// This file is compiled twice. With WITH_GUARD, the program for a pod's ingress also runs the anti-spoofing checks (guard.h), which
+// needs Linux 6.4.
 
 #include "learn.h"
 #ifdef WITH_GUARD
@@ -12,7 +13,8 @@
 
 char LICENSE[] SEC("license") = "GPL";
 
-// Returns true if IPsec has decrypted the packet. Such a packet must not stand for unencrypted ones.
+// Returns true if IPsec has decrypted the packet. The cache must not learn from such a packet, because unencrypted packets would
+// then match the entry.
 always_inline int was_decrypted(struct __sk_buff *skb)
 {
 	return has_kernel_constant(enum skb_ext_id, SKB_EXT_SEC_PATH) &&
@@ -59,7 +61,7 @@ always_inline int forward(struct __sk_buff *skb, const enum link_kind kind)
 	return verdict == TC_ACT_UNSPEC ? to_kernel(skb, 1) : verdict;
 }
 
-// Delivers a VXLAN packet to its pod, if the kernel has accepted the same flow in the same outer headers.
+// Delivers a VXLAN packet to its pod, if the kernel has already accepted a packet of that flow with the same outer headers.
 noinline int from_vxlan(struct __sk_buff *skb)
 {
 	struct packet packet = {};
@@ -81,7 +83,8 @@ noinline int from_vxlan(struct __sk_buff *skb)
 	return deliver(skb, &packet, &action, ecn == CE);
 }
 
-// An entry has the link and the MAC and IP addresses of a packet that the guards accepted, so the cache can run before them.
+// The cache can run before the anti-spoofing checks, because a cache entry matches only the link, MAC addresses and IP addresses of
+// a packet that passed those checks.
 #ifdef WITH_GUARD
 SEC("tc") int tartan_pod(struct __sk_buff *skb)
 {
@@ -136,7 +139,8 @@ SEC("tc") int tartan_to_up(struct __sk_buff *skb)
 	return TC_ACT_UNSPEC;
 }
 
-// The sleeve's links cache nothing. Their programs only follow the TCP connections that were cached on another path.
+// No flows are cached on the links of the sleeve (userspace tunnel). The programs on these links only track the sequence numbers of
+// TCP connections that were cached on another path.
 always_inline int from_sleeve(struct __sk_buff *skb, const int has_ethernet)
 {
 	skb->tc_index = 0;

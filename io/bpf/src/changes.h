@@ -1,14 +1,15 @@
 // SPDX-License-Identifier: GPL-2.0-only OR Apache-2.0
 //
-// Invalidates the flows of single addresses, links and MAC addresses. The agent numbers such changes, and stores the latest
-// number under a hash of each subject (subject.rs). A flow is outdated if one of its subjects has changed since it was observed.
+// Invalidates the cached flows that use a specific IP address, link or MAC address, which is called a subject. The agent numbers
+// each change to a subject, and stores the latest number under the subject's hash (subject.rs). A cached flow is outdated if one of
+// its subjects has changed since the flow was learned.
 
 #pragma once
 
 #include "flows.h"
 
 enum { SUBJECT_BITS = 14, LINK_SUBJECT = 1, MAC_SUBJECT = 2 };
-// A flow keeps 16 bits of the number. Far fewer changes than this fit into its lease.
+// A cache entry stores only the low 16 bits of the change number. Far fewer than 2^16 changes can occur in an entry's lifetime.
 enum { MAX_CHANGES = 1 << 16 };
 
 struct {
@@ -18,7 +19,7 @@ struct {
 	__type(value, __u32);
 } changes SEC(".maps");
 
-// Returns true if the subject with these two words has changed after the change `since`.
+// Returns true if the address or link identified by `first` and `second` has changed after the change with the number `since`.
 noinline int has_changed(__u64 first, __u64 second, __u32 since)
 {
 	__u64 hash = first * 0x9e3779b97f4a7c15ULL ^ second;
@@ -38,7 +39,7 @@ always_inline int mac_has_changed(const __u16 *mac, __u32 since)
 	return has_changed(mac[0] | (__u64)mac[1] << 16 | (__u64)mac[2] << 32, MAC_SUBJECT, since);
 }
 
-// Returns true if a change after `observed` concerns the flow that arrives on the link `from`.
+// Returns true if a change with a number after `observed` affects the flow that arrives on the link `from`.
 noinline int is_outdated(const struct signature *signature, const struct action *action, __u32 from, __u16 observed)
 {
 	__u32 last = settings.last_change, since = last - (__u16)(last - observed);

@@ -82,7 +82,7 @@ extern void bpf_ct_release(struct nf_conn *connection) __attribute__((section(".
 enum { NFCT_INFOMASK = 7, IP_CT_NEW = 2, IP_CT_ESTABLISHED_REPLY = 3, BPF_F_CURRENT_NETNS = -1 };
 enum { IPS_SEEN_REPLY = 2, IPS_ASSURED = 4, IPS_SEQ_ADJUST = 64 };
 
-// Returns the entry of a tuple, which the caller must release, and sets `is_reply` to the tuple's direction.
+// Returns the conntrack entry of a tuple, and sets `is_reply` to the tuple's direction. The caller must release the entry.
 always_inline struct nf_conn *find_connection(struct __sk_buff *skb, const struct tuple *tuple, __u32 *is_reply)
 {
 	struct bpf_ct_opts options = { .netns_id = BPF_F_CURRENT_NETNS, .l4proto = tuple->protocol };
@@ -127,7 +127,8 @@ struct timestamps {
 	__u64 start, stop;
 };
 
-// Returns the start of an entry, which tells it from a later one with the same tuples. Returns 0 if it has no timestamp.
+// Returns the start time of a conntrack entry, or 0 if the entry has no timestamp. The start time distinguishes the entry from a
+// later entry with the same tuples.
 always_inline __u64 start_of(const struct nf_conn *connection)
 {
 	const void *timestamps = extension_of(connection, NF_CT_EXT_TSTAMP);
@@ -137,7 +138,7 @@ always_inline __u64 start_of(const struct nf_conn *connection)
 	return start;
 }
 
-// Returns the ID by which the flow log knows a connection (`connection_id` in bytes.rs).
+// Returns the ID by which the flow log identifies a connection (`connection_id` in bytes.rs).
 always_inline __u64 identify(const struct nf_conn *connection, __u64 start)
 {
 	return start ^ (__u64)be16(connection->tuplehash[0].tuple.src.u.all) << 48;

@@ -2,9 +2,9 @@
 //
 // The flow cache's table: an array of buckets with four entries each.
 //
-// A small index tells which entry probably belongs to a flow. It is read and written without locks, and is only a hint. An entry
+// A small index tells which entry probably belongs to a flow. The index is read and written without locks, and is only a hint. An entry
 // is read and written as a whole under its spin lock, which orders memory on every architecture. A reader therefore never sees
-// parts of two flows, although entries are reused at once.
+// parts of two flows, although entries are reused immediately.
 
 #pragma once
 
@@ -12,20 +12,20 @@
 
 // Written by the agent (`Settings` in cache.rs).
 struct {
-	__u32 generation; // changes after a change that may concern any flow; 0 disables the cache
+	__u32 generation; // a new value invalidates all cached flows; 0 disables the cache
 	__u32 established_ms; // nf_conntrack_tcp_timeout_established
 	__u32 close_wait_ms; // nf_conntrack_tcp_timeout_close_wait
 	__u32 encapsulates; // 0 if only VXLAN devices may encapsulate
 	__u32 decapsulating_link; // the uplink's index, or 0 if only VXLAN devices may decapsulate
 	__u32 seed;
 	__u32 counts_bytes; // 1 while the flow log reads and frees `connection_bytes`
-	__u32 last_change; // the number of the latest change that concerns only some flows (changes.h)
+	__u32 last_change; // the number of the latest change that invalidates only some flows (changes.h)
 } volatile settings SEC(".data.settings") = { 0 };
 
-// The number of ICMP messages that may have lowered a route's MTU. The kernel does not notify the agent of that.
+// The number of ICMP messages that may have lowered a route's MTU. The kernel does not notify the agent of such MTU changes.
 volatile __u32 mtu_changes;
 
-// Returns the number that all valid entries have, or 0 if the cache is disabled.
+// Returns the generation number that a cache entry must have to be valid, or 0 if the cache is disabled.
 always_inline __u32 current_generation(void)
 {
 	__u32 generation = settings.generation;
@@ -34,7 +34,7 @@ always_inline __u32 current_generation(void)
 
 enum { WAYS = 4, BUCKETS = 8192, ENTRIES = WAYS * BUCKETS, NO_SLOT = ENTRIES };
 
-// The lifetime of an entry. The index counts time in ticks of 2^20 ns.
+// The lifetime (lease) of a cache entry. The index counts time in ticks of 2^20 ns.
 enum { LEASE_NS = 1000000000, TICK_SHIFT = 20, LEASE_TICKS = LEASE_NS >> TICK_SHIFT };
 
 enum delivery {
@@ -60,9 +60,9 @@ struct tracking {
 // What the kernel did to a packet of the flow.
 struct action {
 	struct tuple tuple; // after NAT
-	__u32 first_learned, last_learned; // times of datagrams into a pod in ns, until the flow has paused; otherwise 0
+	__u32 first_learned, last_learned; // times of UDP delivery by the kernel, in ns; 0 after the flow has paused (PAUSE_NS)
 	struct tracking tracking;
-	__u64 connection; // the key in `connection_bytes`. Its low 48 bits are those of the entry's start
+	__u64 connection; // the key in `connection_bytes`. The low 48 bits come from the conntrack start time
 	struct macs macs;
 	__u32 link, uplink;
 	__u32 mark, priority;
@@ -78,7 +78,7 @@ struct flow {
 	__u32 expires; // in ticks
 	__u32 generation;
 	__u32 from; // the link on which the packets arrive
-	__u16 max_size; // the size of the recorded packet, so that the cache needs to know no MTU
+	__u16 max_size; // the size of the recorded packet. Larger packets bypass the cache, so no MTU check is needed
 	__u16 last_change; // the low bits of `settings.last_change` before the rules evaluated that packet
 	struct signature signature;
 	struct sender sender;
@@ -99,14 +99,14 @@ struct {
 	__type(value, struct entry);
 } entries SEC(".maps");
 
-// A hint without a running lease records that the flow has been seen. Other flows may take its place.
+// An element of the cache's index. An expired hint only records that the flow has been seen, and another flow may take its slot.
 struct hint {
 	__u32 tag : 24;
 	__u32 packets : 8; // the number of packets that the kernel has forwarded, up to MIN_SEGMENTS
 	__u32 expires; // in ticks
 };
 
-// One element, so that the agent counts the entries in use with one system call.
+// The whole index is one map element, so that the agent can count the entries in use with one system call.
 struct index {
 	struct hint buckets[BUCKETS][WAYS];
 };
@@ -176,13 +176,13 @@ always_inline struct hint *hint_of(const struct place *place, __u32 slot)
 	return &place->bucket[slot & (WAYS - 1)];
 }
 
-// Returns the number of ticks since a lease began. The lease is running if that is less than LEASE_TICKS.
+// Returns the age of a cache entry in ticks. The entry has expired if its age is LEASE_TICKS or more.
 always_inline __u32 age_of(const struct hint *hint, __u64 now)
 {
 	return (__u32)(now >> TICK_SHIFT) + LEASE_TICKS - hint->expires;
 }
 
-// Returns the flow's slot, or takes the oldest slot without a running lease. Returns NO_SLOT if the bucket is full.
+// Returns the flow's slot, or else the oldest expired slot in the bucket. Returns NO_SLOT if the bucket is full.
 always_inline __u32 claim_slot(const struct place *place, __u64 now)
 {
 	__u32 slot = find_slot(place), oldest = LEASE_TICKS;
@@ -199,7 +199,7 @@ always_inline __u32 claim_slot(const struct place *place, __u64 now)
 	return slot;
 }
 
-// Sends the next packet of a flow through the kernel.
+// Invalidates a cache entry, so that the kernel forwards the flow's next packet.
 always_inline void expire(const struct place *place, __u32 slot)
 {
 	struct entry *entry = bpf_map_lookup_elem(&entries, &slot);
@@ -207,7 +207,7 @@ always_inline void expire(const struct place *place, __u32 slot)
 		return;
 	struct hint *hint = hint_of(place, slot);
 	__u64 now = bpf_ktime_get_coarse_ns();
-	// An entry without a running lease has expired already, and its memory is probably not in the processor's cache.
+	// Skips an entry that has already expired. Its memory is probably not in the CPU cache, so writing to it would be slow.
 	if (age_of(hint, now) >= LEASE_TICKS)
 		return;
 	hint->expires = now >> TICK_SHIFT;
@@ -226,17 +226,19 @@ always_inline void store(__u32 slot, const struct flow *flow)
 	bpf_spin_unlock(&entry->lock);
 }
 
-// The values of `skb->tc_index`, which links the programs that one packet passes. The address of its sk_buff may change.
+// The values of `skb->tc_index`, which passes state between the programs that handle one packet. The address of the sk_buff cannot
+// identify the packet, because that address may change.
 enum {
 	CACHED = 1, // the cache has forwarded the packet
-	CHANGED_RESET = 2, // the reset has the sequence number that conntrack expects
+	CHANGED_RESET = 2, // the TCP reset was rewritten to have the sequence number that conntrack expects
 	OBSERVED = 0x4000, // the packet belongs to an `observation`; the lower bits are its number
-	PLAIN_VXLAN = 0x8000, // the packet arrived unencrypted on the uplink; the lower bits are those of the generation
+	PLAIN_VXLAN = 0x8000, // the packet arrived unencrypted on the uplink; the lower bits hold the cache's generation
 };
 
 enum progress { FINISHED, AWAITS_EGRESS, LEARNED };
 
-// The state of one processor. The kernel forwards a packet in one call, so each processor observes one packet at a time.
+// Per-CPU state for the packet that the cache is learning from. The kernel forwards a packet in one call, so each CPU observes one
+// packet at a time.
 struct observation {
 	__u64 hits, misses, bytes, uncounted; // read by the agent
 	__u32 count;

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: GPL-2.0-only OR Apache-2.0
 //
-// The guards' programs. `tartan_pod` checks packets that a pod sends, and the other two check packets to the node itself.
+// The anti-spoofing programs (guards). `tartan_pod` checks packets that a pod sends, and the other two check packets to the node itself.
 
 #include "guard.h"
 
@@ -14,8 +14,9 @@ struct vni {
 
 set(vnis, struct vni, 65536);
 
-// Caches node addresses, indexed by their low bits, for the same reason. A node whose slot is taken is in `nodes` alone. A
-// slot is zeroed before it is reused, so a partial update shows at worst a node's address with some zero bytes.
+// Caches node addresses in an array, indexed by their low bits, to avoid a hash lookup. If a node's slot is taken, its address is
+// only in the map `nodes`. A slot is zeroed before it is reused, so a partial update shows at worst a node's address with some zero
+// bytes.
 enum { NODE_SLOTS = 4096 };
 
 struct {
@@ -30,7 +31,7 @@ SEC("tc") int tartan_pod(struct __sk_buff *skb)
 	return guard_pod(skb);
 }
 
-// The cast has the same reason as in `link_of`.
+// Returns the link on which the packet arrived. The cast makes the verifier faster (see `link_of` in guard.h).
 always_inline const struct net_device *incoming_link(const struct bpf_nf_ctx *ctx)
 {
 	const struct nf_hook_state *state = bpf_rdonly_cast(ctx->state, kernel_type(struct nf_hook_state));
@@ -38,7 +39,7 @@ always_inline const struct net_device *incoming_link(const struct bpf_nf_ctx *ct
 }
 
 // Returns the cache slot of a node address. The family is part of the index, because the addresses of dual-stack nodes
-// often end alike.
+// often end with the same bits.
 always_inline const struct address *cached_node(__u32 words, __u32 family)
 {
 	__u32 place = (be32(words) + family) % NODE_SLOTS;
@@ -76,7 +77,7 @@ always_inline int from_unknown_node(struct bpf_nf_ctx *ctx, const struct bpf_dyn
 		return NF_ACCEPT;
 	if (layer->protocol == UDP) {
 		struct vni key = { .port = layer->destination };
-		// The VNI stands behind the UDP header and four bytes of the VXLAN header (RFC 7348, section 5).
+		// The VNI follows the UDP header and the first four bytes of the VXLAN header (RFC 7348, section 5).
 		if (!bpf_dynptr_read(key.vni, 4, packet, layer->at + 12, 0)) {
 			key.vni[3] = 0;
 			return bpf_map_lookup_elem(&vnis, &key) ? deny_to_node(ctx, TUNNEL) : NF_ACCEPT;

@@ -1,13 +1,14 @@
 // SPDX-License-Identifier: GPL-2.0-only OR Apache-2.0
 //
-// The guard of a pod's link. It makes the same checks as the nftables rules of the tables inet and arp in core/dataplane/src/antispoof.rs,
-// which gives the reason for each. guard.bpf.c runs it alone, and cache.bpf.c after the flow cache.
+// The anti-spoofing checks (guard) on a pod's link. The nftables tables `inet` and `arp` make the same checks, and
+// core/dataplane/src/antispoof.rs explains each check. guard.bpf.c runs only these checks, and cache.bpf.c runs them after the flow
+// cache.
 
 #pragma once
 
 #include "kernel.h"
 
-// Numbered as in keys.rs.
+// The reasons for dropping a packet. The numbers must match keys.rs.
 enum reason { MAC, IPV4, IPV6, ND, RA, REDIRECT, DHCP, TUNNEL, CONTROL, OTHER, ARP };
 
 struct address {
@@ -50,9 +51,9 @@ set(frames, struct frame, 65536);
 set(sources, struct source, 262144);
 set(nodes, struct address, 262144);
 
-// Caches one source address of each family per link, indexed by the low bits of the link's index. Nearly all packets match
-// it, which saves hashing a key. Other addresses, and links whose slot is taken, are in `sources` alone. An update is not
-// atomic: for a moment part of an address may be zero, which is no other pod's address.
+// Caches one source address of each family per link, indexed by the low bits of the link's index. Nearly all packets match this
+// cache, which saves a hash lookup. Further addresses, and links whose slot is taken, are only in the map `sources`. An update is
+// not atomic, so part of an address may briefly be zero. Such a partial address never belongs to another pod.
 struct cached_sources {
 	__u32 link;
 	__u8 mac[6];
@@ -80,8 +81,8 @@ struct {
 	__type(value, struct count);
 } denied SEC(".maps");
 
-// Kind of each TCP and UDP port: a tunnel's, or one that only nodes may use. Ports are indexed as they stand in packets:
-// before Linux 7.0 the verifier does not know the range of a number whose bytes were swapped.
+// Marks each TCP and UDP port that a tunnel uses, or that only nodes may use. The index is the port in network byte order, because
+// before Linux 7.0 the verifier does not know the range of a byte-swapped number.
 enum { TUNNEL_PORT = 1, CONTROL_PORT = 2 };
 __u8 ports[2][65536] SEC(".data.ports") = { { 0 } };
 
@@ -184,7 +185,7 @@ always_inline void *head(struct __sk_buff *skb, __u32 length, void **end)
 	return NULL;
 }
 
-// Whether the nftables rules of table bridge check this frame. They do so for all frames of a bridge port except those to
+// Whether the nftables rules of table bridge check this frame. Those rules check all frames of a bridge port except those to
 // the bridge group addresses, which pass no bridge hook (net/bridge/br_input.c, `br_handle_frame`).
 always_inline int is_bridged(struct __sk_buff *skb, const struct net_device *link)
 {
@@ -201,7 +202,8 @@ always_inline int is_bridged(struct __sk_buff *skb, const struct net_device *lin
 	return to[0] != 0x01 || to[1] != 0x80 || to[2] != 0xc2 || to[3] || to[4] || to[5] & 0xf0;
 }
 
-// Without the cast, the verifier searches the names of all kernel types on each path that leads here, which slows the agent's start.
+// Without the cast, the verifier searches the names of all kernel types on each code path that calls this function, which slows the
+// agent's start.
 always_inline struct net_device *link_of(struct __sk_buff *skb)
 {
 	const struct sk_buff *frame = bpf_rdonly_cast(bpf_cast_to_kern_ctx(skb), kernel_type(struct sk_buff));
@@ -295,7 +297,8 @@ noinline int to_reserved_port(struct __sk_buff *skb, __u64 reason)
 	return is_node(&to) ? deny(skb, reason) : TC_ACT_UNSPEC;
 }
 
-// Checks what ARP claims. Linux ignores packets whose addresses have other lengths (net/ipv4/arp.c, `arp_rcv`).
+// Checks that the sender addresses in an ARP packet belong to the pod. Linux ignores packets whose addresses have other lengths
+// (net/ipv4/arp.c, `arp_rcv`).
 noinline int check_arp(struct __sk_buff *skb)
 {
 	enum { SENDER_MAC = 8, SENDER_IP = 14, TARGET_IP = 24 };
@@ -306,10 +309,10 @@ noinline int check_arp(struct __sk_buff *skb)
 	if (bpf_dynptr_from_skb(skb, 0, &packet) || bpf_dynptr_read(claimed.frame.mac, 6, &packet, at + SENDER_MAC, 0) ||
 	    bpf_dynptr_read(address, 4, &packet, at + SENDER_IP, 0))
 		return deny(skb, OTHER);
-	// A probe has no sender address, and may ask only for the pod's own (RFC 5227, section 2.1.1).
+	// An ARP probe has no sender IP address. A pod may probe only for its own address (RFC 5227, section 2.1.1).
 	if (!*address && bpf_dynptr_read(address, 4, &packet, at + TARGET_IP, 0))
 		return deny(skb, OTHER);
-	// Docker 28 announces the address 0.0.0.0 whenever a container starts. That is no forgery, so it is not counted.
+	// Docker 28 announces the address 0.0.0.0 whenever a container starts. That packet is not a forgery, so it is not counted as denied.
 	if (!*address)
 		return is_bridged(skb, link_of(skb)) ? TC_ACT_UNSPEC : TC_ACT_SHOT;
 	return bpf_map_lookup_elem(&sources, &claimed) ? TC_ACT_UNSPEC : deny(skb, ARP);

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-only OR Apache-2.0
 //
-// Fills the flow cache. A packet that misses the cache is observed at the ingress of its link. If the same packet reaches the
-// egress of a link, all guards and rules have accepted it, and the differences between both points become the flow's entry.
+// Fills the flow cache. When a packet misses the cache, its headers are recorded at ingress. If the same packet reaches the egress
+// of a link, all anti-spoofing checks and rules have accepted it. The differences between its headers at ingress and at egress
+// become the flow's cache entry.
 
 #pragma once
 
@@ -9,9 +10,10 @@
 
 enum link_kind { POD_LINK, TUNNEL_LINK, UPLINK };
 
-// Packets up to this size fit every path, also with VXLAN's headers (`min_pmtu` is 552).
+// Packets up to this size fit every path's MTU, even with VXLAN's headers (`min_pmtu` is 552).
 enum { MIN_MAX_SIZE = 500 };
-// A TCP connection is cached once one end has sent this many segments. Shorter ones are not worth the agent's work.
+// A TCP connection is cached once one end has sent this many segments. For shorter connections, caching would cost the agent more
+// than it saves.
 enum { MIN_SEGMENTS = 8 };
 // A TCP flow is cached only if the opposite direction has passed the cache within this time.
 enum { MAX_REVERSE_AGE = 3 * LEASE_TICKS };
@@ -27,7 +29,8 @@ always_inline void read_sender(const struct vxlan_headers *outer, struct sender 
 	*sender = (struct sender){ outer->ip.saddr, outer->ip.daddr, outer->vni, outer->destination_port, 1 };
 }
 
-// Starts to observe a packet that takes the kernel's path. `arrival` is its `tc_index` from the uplink.
+// Records the headers of a packet that missed the cache, before the kernel forwards it. `arrival` is the `tc_index` that the
+// uplink's program gave the packet.
 noinline void observe(struct __sk_buff *skb, const struct packet *packet, enum link_kind kind, __u32 arrival)
 {
 	struct observation *observation = this_processor();
@@ -36,7 +39,7 @@ noinline void observe(struct __sk_buff *skb, const struct packet *packet, enum l
 	struct flow *flow = &observation->flow;
 	flow->generation = current_generation();
 	flow->last_change = settings.last_change;
-	// The atomic operation is a full barrier: both numbers are read before any rule evaluates the packet.
+	// The atomic operation is a full barrier: `generation` and `last_change` are read before any rule evaluates the packet.
 	observation->number = OBSERVED | (__sync_fetch_and_add(&observation->count, 1) & (OBSERVED - 1));
 	observation->progress = AWAITS_EGRESS;
 	observation->origin = kind;
@@ -87,8 +90,8 @@ always_inline int replies_on_link(struct __sk_buff *skb, const struct packet *pa
 	       !is_outdated(&entry->flow.signature, &entry->flow.action, skb->ifindex, entry->flow.last_change);
 }
 
-// Returns true unless the packet may be a copy on the wrong port. A bridge floods a frame for an unknown MAC address to all
-// ports, also to those without these programs, such as the sleeve's.
+// Returns true unless the packet may be a copy on the wrong port. A bridge floods a frame for an unknown MAC address to all ports,
+// including ports without the cache's programs, such as the userspace tunnel's.
 noinline int leads_to_receiver(struct __sk_buff *skb, const struct packet *packet, enum link_kind kind)
 {
 	if (kind == UPLINK)
@@ -98,7 +101,8 @@ noinline int leads_to_receiver(struct __sk_buff *skb, const struct packet *packe
 	return !is_bridge_port || (kind == POD_LINK ? is_for_pod(link, packet) : replies_on_link(skb, packet));
 }
 
-// Records when datagrams took the kernel's path into a pod. The start of an unfinished wait is kept, so that the wait ends.
+// Records when the kernel delivered a UDP datagram to a pod. The cache waits for a pause before it takes over the flow (PAUSE_NS).
+// While the cache is waiting, `first_learned` stays unchanged, so that the wait ends after MAX_WAIT_NS.
 always_inline void note_datagram(__u32 slot, struct action *action)
 {
 	const struct entry *entry = bpf_map_lookup_elem(&entries, &slot);
@@ -108,7 +112,7 @@ always_inline void note_datagram(__u32 slot, struct action *action)
 	action->last_learned = now;
 }
 
-// Completes and stores the entry of the observed packet, which is now `packet`.
+// Completes and stores the cache entry for the observed packet. `packet` holds that packet's headers at egress.
 noinline void record(struct __sk_buff *skb, struct observation *observation, const struct packet *packet, enum link_kind kind)
 {
 	struct flow *flow = &observation->flow;
@@ -137,7 +141,7 @@ noinline void record(struct __sk_buff *skb, struct observation *observation, con
 }
 
 // Returns true if conntrack has assigned the observed packet to the connection of its tuple, and need not see the following
-// packets. The kernel does not translate an invalid or untracked packet, so such a packet cannot stand for its flow.
+// packets. The kernel does not translate an invalid or untracked packet, so the cache must not learn from such a packet.
 noinline int check_connection(struct __sk_buff *skb, struct flow *flow, const struct packet *packet)
 {
 	__u32 is_reply;
@@ -175,14 +179,15 @@ always_inline int is_dns(const struct tuple *tuple)
 	return tuple->source_port == be16(53) || tuple->destination_port == be16(53);
 }
 
-// Handles the observed packet at the egress. `was_cached` is true for a TCP connection whose entry is relaxed already.
+// Handles the observed packet at the egress. `was_cached` is true for a TCP connection whose conntrack window check is already
+// turned off (see tcp.h).
 noinline void learn(struct __sk_buff *skb, struct observation *observation, const struct packet *packet, enum link_kind kind,
 		    int was_cached)
 {
 	struct flow *flow = &observation->flow;
 	const struct signature *before = &flow->signature, *after = &packet->signature;
 	struct place place;
-	// The cache repeats only forwarding and NAT. A rule that changes the DSCP, for example, keeps its flow out.
+	// The cache repeats only forwarding and NAT. If a rule changes anything else, such as the DSCP, the flow is not cached.
 	if (packet->control || !flow->generation || (__u8)(before->ttl - after->ttl) > 1 || before->dscp != after->dscp ||
 	    before->tuple.protocol != after->tuple.protocol || before->tuple.is_ipv6 != after->tuple.is_ipv6 ||
 	    is_dns(&before->tuple) || is_dns(&after->tuple) || !locate(&before->tuple, &place))
@@ -194,8 +199,8 @@ noinline void learn(struct __sk_buff *skb, struct observation *observation, cons
 	struct hint *hint = hint_of(&place, slot);
 	__u32 packets = hint->tag == place.tag ? hint->packets + (hint->packets < MIN_SEGMENTS) : 1;
 	*hint = (struct hint){ place.tag, packets, now >> TICK_SHIFT };
-	// Single datagrams, such as DNS queries, get no entry. A TCP flow gets none if its opposite direction takes other links,
-	// because nothing could follow the sequence numbers of those packets.
+	// Single datagrams, such as DNS queries, are not cached. A TCP flow is not cached if its opposite direction uses links without the
+	// cache's programs, because the cache could not track the sequence numbers in that direction.
 	int is_wanted = before->tuple.protocol == UDP ? packets > 1 : (was_cached || packets >= MIN_SEGMENTS) && has_reverse(packet);
 	if (!is_wanted || !check_connection(skb, flow, packet) || !leads_to_receiver(skb, packet, kind))
 		return;
@@ -205,7 +210,7 @@ noinline void learn(struct __sk_buff *skb, struct observation *observation, cons
 	hint->expires = flow->expires;
 }
 
-// Withdraws the entry that was just recorded.
+// Invalidates the cache entry that was just recorded.
 noinline void forget(struct observation *observation)
 {
 	struct place place;
@@ -214,7 +219,7 @@ noinline void forget(struct observation *observation)
 	observation->progress = FINISHED;
 }
 
-// Adds the outer headers that the VXLAN device wrote to the entry. If the packet was encrypted, or if the underlay
+// Stores the VXLAN device's outer headers in the cache entry. If the packet was encrypted, or if the underlay
 // is IPv6, the flow's packets keep going through the device. IPv6 requires a UDP checksum, which BPF cannot request per segment.
 noinline void learn_encapsulation(struct __sk_buff *skb, struct observation *observation)
 {
@@ -231,7 +236,7 @@ noinline void learn_encapsulation(struct __sk_buff *skb, struct observation *obs
 			forget(observation);
 		return;
 	}
-	// The kernel has split the packet. It may have fragmented all segments but this short last one.
+	// The kernel has split the packet. This short last segment is not fragmented, but the earlier segments may have been.
 	if (inner.size != observation->size)
 		return;
 	action->outer_eth = *((const struct ethhdr *)outer - 1);
@@ -252,7 +257,7 @@ always_inline void at_egress(struct __sk_buff *skb, const enum link_kind kind)
 {
 	__u32 number = skb->tc_index;
 	skb->tc_index = 0;
-	// Skips cached packets and the node's own.
+	// Skips packets that the cache has forwarded, and packets that the node itself sends.
 	if (number == CACHED || (!number && !skb->ingress_ifindex))
 		return;
 	struct observation *observation = this_processor();
@@ -260,7 +265,8 @@ always_inline void at_egress(struct __sk_buff *skb, const enum link_kind kind)
 		return;
 	int is_observed = number == observation->number && observation->progress != FINISHED;
 	if (is_observed && observation->progress == LEARNED) {
-		// A tunnel that fragments also lowers the MTU of the packet's route, which only the kernel's path reports to the pod.
+		// A tunnel that fragments also lowers the MTU of the packet's route, and only the kernel can report the lower MTU to the pod.
+		// Such a flow is therefore not cached.
 		if (kind == UPLINK && is_fragment(skb))
 			forget(observation);
 		else if (kind == UPLINK && observation->may_encapsulate)
@@ -278,7 +284,7 @@ always_inline void at_egress(struct __sk_buff *skb, const enum link_kind kind)
 	// `observe` has counted the packets that pods send.
 	if (kind == POD_LINK && !(is_observed && observation->origin == POD_LINK))
 		observation->misses++;
-	// The cache forwards only pods' traffic, not what the node routes for others.
+	// The cache forwards only pods' traffic, not traffic that the node routes between other hosts.
 	if (is_observed && !(kind == UPLINK && observation->origin == UPLINK))
 		learn(skb, observation, &packet, kind, was_cached);
 }

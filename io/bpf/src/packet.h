@@ -122,7 +122,7 @@ always_inline const struct vxlan_headers *vxlan_headers_of(struct __sk_buff *skb
 }
 
 // Reads the TCP or UDP header at offset `at`. `ip_size` is the size of the IP header before it, and `length` is the length of
-// its payload according to that header. Unlike the frame's length, that excludes Ethernet's padding. It is 0 for BIG TCP.
+// its payload according to that header. Unlike the frame's length, `length` excludes Ethernet padding. `length` is 0 for BIG TCP.
 always_inline int parse_transport(struct __sk_buff *skb, const __u32 at, const __u32 ip_size, __u32 length, struct packet *packet)
 {
 	struct tuple *tuple = &packet->signature.tuple;
@@ -142,13 +142,14 @@ always_inline int parse_transport(struct __sk_buff *skb, const __u32 at, const _
 	} else if (tuple->protocol != UDP) {
 		return 0;
 	} else if (skb->len >= at + UDP_SIZE + 4) {
-		// The guards' rules read the VNI of a datagram that looks like VXLAN, so one such datagram cannot stand for its flow.
+		// A datagram that looks like VXLAN is never cached, because the anti-spoofing rules must check the VNI of each such datagram.
 		if (!(data = linear(skb, at + UDP_SIZE + 4)) || *(const __u32 *)(data + at + UDP_SIZE) == VXLAN_FLAGS)
 			return 0;
 	} else if (!(data = linear(skb, at + UDP_SIZE))) {
 		return 0;
 	}
-	// Only the outer checksum of VXLAN protects a datagram without its own, and the cache neither writes nor verifies that.
+	// A datagram without a UDP checksum is never cached. Only VXLAN's outer checksum would protect it, and the cache neither writes
+	// nor verifies the outer checksum.
 	if (tuple->protocol == UDP && !*(const __u16 *)(data + at + 6))
 		return 0;
 	*(__u32 *)&tuple->source_port = *(const __u32 *)(data + at);
@@ -189,7 +190,7 @@ always_inline int parse_ip(struct __sk_buff *skb, const __u32 at, __u16 protocol
 	return parse_transport(skb, at + IPV6_SIZE, IPV6_SIZE, be16(ip->payload_len), packet);
 }
 
-// Reads the Ethernet frame at offset `at` in the same way.
+// Reads the Ethernet frame at offset `at` into `packet`, which must be zeroed. Returns false if the cache cannot forward it.
 always_inline int parse(struct __sk_buff *skb, const __u32 at, struct packet *packet)
 {
 	const void *data = linear(skb, at + ETH_SIZE);

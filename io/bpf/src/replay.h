@@ -7,8 +7,8 @@
 #include "changes.h"
 #include "tcp.h"
 
-// A datagram that the kernel delivers to a pod waits in queues, and a cached one would overtake it. A UDP flow therefore
-// moves to the cache only in a pause, or after MAX_WAIT_NS.
+// A datagram that the kernel delivers to a pod waits in queues, and a later datagram from the cache could overtake it. The cache
+// therefore takes over a UDP flow only after the flow has paused for PAUSE_NS, or at the latest after MAX_WAIT_NS.
 enum { PAUSE_NS = 100000, MAX_WAIT_NS = 10000000 };
 
 // Returns true if a flow still has the conntrack entry that its action was learned from, and conntrack need not see the packet.
@@ -26,13 +26,14 @@ noinline int is_still_tracked(const struct packet *packet, const struct action *
 	if (action->is_reply)
 		reverse(&action->tuple, &original);
 	struct sequences *known = bpf_map_lookup_elem(&sequences_v1, &original);
-	// After a reset, a new connection with the same ports takes over the entry, and finds the previous connection's actions.
+	// After a reset, a new connection with the same ports reuses the conntrack entry. That connection must not use the cached actions
+	// of the previous connection.
 	return known && !known->awaits_relaxing && kernel_field(tracking->entry, proto.tcp.state) == TCP_CONNTRACK_ESTABLISHED &&
 	       follow(known, action->is_reply, packet);
 }
 
-// Copies the action for a packet, and returns false if the cache has none. `sender` is set for a packet that is still
-// encapsulated.
+// Copies the packet's cached action to `action`. Returns false if the packet has no valid cache entry. `sender` is set for a packet
+// that is still encapsulated.
 always_inline int find_action(struct __sk_buff *skb, const struct packet *packet, const struct sender *sender,
 			      struct action *action)
 {
@@ -67,7 +68,7 @@ always_inline int find_action(struct __sk_buff *skb, const struct packet *packet
 		__u32 time = bpf_ktime_get_ns();
 		if (time - action->last_learned < PAUSE_NS && time - action->first_learned < MAX_WAIT_NS)
 			return 0;
-		// If another flow has taken the entry meanwhile, it only skips its own pause.
+		// This write needs no lock. If another flow has taken the entry meanwhile, that flow only skips its wait for a pause.
 		flow->action.last_learned = 0;
 	}
 	return is_still_tracked(packet, action);
@@ -113,7 +114,8 @@ always_inline int rewrite_ipv6(struct __sk_buff *skb, const __u32 l3, const stru
 		*(__u32 *)(ip + 1) = *(const __u32 *)&action->tuple.source_port;
 		change += action->address_change;
 	}
-	// IPv6 has no header checksum that cancels these changes in the sum from a network card (CHECKSUM_COMPLETE).
+	// Updates the packet checksum from the network card (CHECKSUM_COMPLETE). Unlike IPv4, IPv6 has no header checksum that would
+	// cancel out these changes.
 	bpf_csum_update(skb, change);
 	return 1;
 }
@@ -192,7 +194,7 @@ noinline int encapsulate(struct __sk_buff *skb, const struct packet *packet, con
 	const __u64 flags = BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_NO_CSUM_RESET | BPF_F_ADJ_ROOM_ENCAP_L3_IPV4 |
 			    BPF_F_ADJ_ROOM_ENCAP_L4_UDP | BPF_F_ADJ_ROOM_ENCAP_L2_ETH | BPF_F_ADJ_ROOM_ENCAP_L2(ETH_SIZE);
 	__u32 inner_size = skb->len - ETH_SIZE, size = inner_size + VXLAN_OVERHEAD;
-	// The helper refuses a packet that the pod has encapsulated itself. The VXLAN device accepts it.
+	// `bpf_skb_adjust_room` refuses a packet that the pod has already encapsulated. Such a packet goes to the VXLAN device instead.
 	if (size > 0xffff || bpf_skb_adjust_room(skb, VXLAN_OVERHEAD, BPF_ADJ_ROOM_MAC, flags))
 		return deliver(skb, packet, action, 0);
 	struct ethhdr *eth;
@@ -214,10 +216,11 @@ noinline int encapsulate(struct __sk_buff *skb, const struct packet *packet, con
 // Removes the VXLAN headers. Returns false if this kernel cannot do that for the packet, which is then unchanged.
 always_inline int decapsulate(struct __sk_buff *skb, const struct tuple *inner)
 {
-	// Before Linux 6.3, the helper rejects the flag for IPv6.
+	// Before Linux 6.3, `bpf_skb_adjust_room` rejects BPF_F_ADJ_ROOM_DECAP_L3_IPV6.
 	__u64 flags = BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_NO_CSUM_RESET | (inner->is_ipv6 ? BPF_F_ADJ_ROOM_DECAP_L3_IPV6 : 0);
 	if (bpf_skb_adjust_room(skb, -VXLAN_OVERHEAD, BPF_ADJ_ROOM_MAC, flags | BPF_F_ADJ_ROOM_DECAP_L4_UDP)) {
-		// Without that flag, merged packets stay marked as tunnel packets, and the pod cannot split merged datagrams.
+		// Without BPF_F_ADJ_ROOM_DECAP_L4_UDP, packets merged by GRO stay marked as tunnel packets, and the pod cannot split merged
+		// datagrams.
 		if ((skb->gso_size && inner->protocol == UDP) || bpf_skb_adjust_room(skb, -VXLAN_OVERHEAD, BPF_ADJ_ROOM_MAC, flags))
 			return 0;
 	}

@@ -2,10 +2,10 @@
 //
 // Checks the sequence numbers of cached TCP connections on behalf of conntrack.
 //
-// Conntrack sees few packets of such a connection, so its own sequence numbers are outdated. The agent therefore turns off its
-// window check for that one entry, which is then called relaxed. Conntrack would now accept a stray FIN, doubt a real reset,
-// and wait for acknowledgements that it has missed. The functions here correct all three
-// (net/netfilter/nf_conntrack_proto_tcp.c, `nf_conntrack_tcp_packet`).
+// Conntrack sees few packets of a cached connection, so conntrack's sequence numbers are outdated. The agent therefore turns off
+// the window check for that conntrack entry, which is then called "relaxed". With a relaxed entry, conntrack would accept a stray
+// FIN, distrust a valid reset, and wait for acknowledgements that it has missed. The functions in this file correct these three
+// problems (net/netfilter/nf_conntrack_proto_tcp.c, `nf_conntrack_tcp_packet`).
 
 #pragma once
 
@@ -33,13 +33,13 @@ struct sequences {
 	struct side sides[2]; // the client and the server
 	__u64 start; // of the conntrack entry
 	__u32 reset; // the real sequence number of a reset that is passing conntrack
-	__u32 requested; // the time of the last request to relax the entry, in ticks
-	__u32 has_windows; // 0 if conntrack missed the handshake, and so the window scales
+	__u32 requested; // when the agent was last asked to turn off the window check, in ticks
+	__u32 has_windows; // 0 if conntrack missed the handshake, and so does not know the window scales
 	__u32 awaits_relaxing; // conntrack still checks windows, so it must see every segment
 };
 
 // The key is the connection's original tuple. The agent deletes the elements of connections that conntrack has forgotten,
-// and the next agent takes the map over. Change the name with the layout (`SEQUENCES` in connections.rs).
+// and a restarted agent keeps using the map. If you change the map's layout, also change its name (`SEQUENCES` in connections.rs).
 struct {
 	__uint(type, BPF_MAP_TYPE_HASH);
 	__uint(map_flags, BPF_F_NO_PREALLOC);
@@ -48,7 +48,7 @@ struct {
 	__type(value, struct sequences);
 } sequences_v1 SEC(".maps");
 
-// The original tuples of the entries that the agent should relax.
+// The original tuples of the conntrack entries whose window check the agent should turn off.
 struct {
 	__uint(type, BPF_MAP_TYPE_RINGBUF);
 	__uint(max_entries, 1 << 16);
@@ -71,8 +71,8 @@ always_inline int is_near(__u32 one, __u32 other, __u32 distance)
 
 // Records a segment. Returns false if it is outside the receiver's window.
 //
-// The receiver's acknowledgement can vouch for a segment, too. This repairs a record after packets have bypassed the programs,
-// and a sender cannot abuse it on its own.
+// A segment is also valid if it is near the receiver's latest acknowledgement. This check corrects the recorded sequence numbers
+// after packets have bypassed the BPF programs. A sender cannot abuse the check without the receiver's help.
 noinline int follow(struct sequences *known, __u32 is_reply, const struct packet *packet)
 {
 	struct side *sender = &known->sides[is_reply & 1], *receiver = &known->sides[~is_reply & 1];
@@ -105,8 +105,8 @@ always_inline void set_sequence(struct __sk_buff *skb, const struct packet *pack
 	replace_word(skb, packet, SEQUENCE_AT, be32(packet->segment.sequence), be32(sequence));
 }
 
-// Turns a FIN outside the window into a segment that the receiver acknowledges, as it does with a keepalive probe. If the
-// record was wrong, that acknowledgement repairs it before the FIN is sent again.
+// Turns a FIN outside the window into a segment that the receiver acknowledges, as it does with a keepalive probe. If the recorded
+// sequence numbers were wrong, that acknowledgement corrects them before the FIN is retransmitted.
 noinline void disarm_fin(struct __sk_buff *skb, const struct packet *packet)
 {
 	__u32 word;
@@ -117,8 +117,8 @@ noinline void disarm_fin(struct __sk_buff *skb, const struct packet *packet)
 		set_sequence(skb, packet, packet->segment.sequence - 1);
 }
 
-// Conntrack believes a reset only if it has the last sequence number that conntrack has seen acknowledged. A real reset
-// therefore passes conntrack with that number, and `finish_segment` restores its own.
+// Conntrack accepts a reset only if the reset has the last sequence number that conntrack has seen acknowledged. This function
+// gives a valid reset that sequence number. After conntrack has seen the reset, `finish_segment` restores the original number.
 noinline void prepare_reset(struct __sk_buff *skb, const struct nf_conn *connection, struct sequences *known, __u32 is_reply,
 			    const struct packet *packet)
 {
@@ -128,7 +128,7 @@ noinline void prepare_reset(struct __sk_buff *skb, const struct nf_conn *connect
 		return;
 	__u32 acks[2] = { tcp->seen[0].td_maxack, tcp->seen[1].td_maxack };
 	__u8 flags[2] = { tcp->seen[0].flags, tcp->seen[1].flags };
-	// Keeps clang from computing an offset into the entry.
+	// Prevents clang from computing a variable offset into the conntrack entry, which the verifier would reject.
 	asm volatile("" : "+r"(acks[0]), "+r"(acks[1]), "+r"(flags[0]), "+r"(flags[1]));
 	__u32 expected = is_reply ? acks[0] : acks[1];
 	if (!((is_reply ? flags[0] : flags[1]) & IP_CT_TCP_FLAG_MAXACK_SET) || sequence == expected)
@@ -166,7 +166,7 @@ noinline int check_segment(struct __sk_buff *skb, const struct packet *packet)
 	__u8 state = connection->proto.tcp.state;
 	int passes = 1;
 	if (known && (state < TCP_CONNTRACK_ESTABLISHED || known->start != start_of(connection))) {
-		// The record is of an earlier connection or entry with the same ports.
+		// The recorded sequence numbers belong to an earlier connection or conntrack entry with the same ports.
 		bpf_map_delete_elem(&sequences_v1, &key);
 	} else if (known && state < TCP_CONNTRACK_TIME_WAIT) {
 		int is_inside = follow(known, is_reply, packet);
@@ -182,15 +182,16 @@ noinline int check_segment(struct __sk_buff *skb, const struct packet *packet)
 	return passes;
 }
 
-// Handles a TCP segment after conntrack has seen it. `mark` is its `tc_index`. Returns true if its entry is relaxed, also in
-// only one direction, as it is after a new connection has taken over a relaxed entry.
+// Handles a TCP segment after conntrack has seen it. `mark` is the segment's `tc_index`. Returns true if conntrack's window check
+// is off in at least one direction. The check is off in only one direction after a new connection has reused the conntrack entry of
+// a cached connection.
 noinline int finish_segment(struct __sk_buff *skb, const struct packet *packet, __u32 mark)
 {
 	struct tuple key;
 	__u32 is_reply;
 	if (packet->control && mark != CHANGED_RESET)
 		return 0;
-	// Most segments are of short connections, and need no lookup.
+	// Most segments belong to short, uncached connections, and need no conntrack lookup.
 	const struct nf_conn *attached = (const void *)(kernel_field((const struct sk_buff *)skb, _nfct) & ~(unsigned long)NFCT_INFOMASK);
 	__u8 flags = attached ? kernel_field(attached, proto.tcp.seen[0].flags) | kernel_field(attached, proto.tcp.seen[1].flags) : 0;
 	if (mark != CHANGED_RESET && !(flags & IP_CT_TCP_FLAG_BE_LIBERAL))
@@ -211,7 +212,8 @@ noinline int finish_segment(struct __sk_buff *skb, const struct packet *packet, 
 	return known || was_relaxed;
 }
 
-// Starts to follow a connection from one of its segments, and asks the agent to relax the entry. Returns true once it has.
+// Starts to track a connection's sequence numbers, and asks the agent to turn off conntrack's window check for the connection.
+// Returns true once the check is off.
 noinline int adopt(const struct nf_conn *connection, __u32 is_reply, const struct packet *packet)
 {
 	const struct ip_ct_tcp *tcp = &connection->proto.tcp;

@@ -1,7 +1,7 @@
 #!/bin/sh
-# The first process of a node. It mounts the node's file systems, and restarts containerd and the kubelet as systemd would.
+# The init process of a test node. It mounts the node's file systems, and restarts containerd and the kubelet as systemd would.
 # The node gets no CNI plugin and no network setting: those are Tartan's job.
-# $1: the node's directory on the host, $2: its name, $3: the cache, $4: the workspace's programs
+# Arguments: $1 is the node's directory on the host, $2 its name, $3 the cache directory, and $4 the directory of the built programs.
 set -e
 disk=$1/disk
 stage=$1/stage
@@ -31,8 +31,8 @@ if [ ! -L /var/run ]; then
   ldconfig -X
 fi
 
-# A new sysfs shows the node's own links, and new cgroup mounts show only its own groups. The kubelet would expect
-# every hierarchy of the mount table, even a hidden one.
+# A new sysfs shows the node's own links, and new cgroup mounts show only its own groups. The old /sys is unmounted first, because
+# the kubelet expects every cgroup hierarchy in the mount table to be usable, even one that another mount hides.
 umount --lazy /sys
 mount -t sysfs sysfs /sys
 if [ -d /sys/fs/bpf ]; then mount -t bpf bpf /sys/fs/bpf; fi
@@ -50,7 +50,7 @@ else
   sed 's/[a-z_]\+/+&/g' /sys/fs/cgroup/cgroup.controllers >/sys/fs/cgroup/cgroup.subtree_control
 fi
 
-# A kubelet sets these to such values for the whole machine. Here it finds that they are set.
+# The kubelet would set these sysctls for the whole host. Bind-mounted files show it the values that it wants, so it changes nothing.
 for setting in vm/overcommit_memory=1 vm/panic_on_oom=0 kernel/panic=10 kernel/panic_on_oops=1 \
   kernel/keys/root_maxkeys=1000000 kernel/keys/root_maxbytes=25000000; do
   file=$stage/settings/$(echo "${setting%=*}" | tr / .)
@@ -58,7 +58,7 @@ for setting in vm/overcommit_memory=1 vm/panic_on_oom=0 kernel/panic=10 kernel/p
   mount --bind "$file" "/proc/sys/${setting%=*}"
 done
 echo "$2" >/proc/sys/kernel/hostname
-# containerd would take the propagation of a hidden mount for that of its own directory.
+# Unmounts /run/netns before /run is replaced. Otherwise containerd would read the propagation mode of that hidden mount.
 if mountpoint -q /run/netns; then umount --lazy /run/netns; fi
 mount --rbind "$stage" /run
 cd /

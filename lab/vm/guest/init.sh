@@ -1,5 +1,5 @@
 #!/bin/busybox sh
-# The first program of the initramfs: loads the modules that the disks need, and starts the root file system.
+# The first program of the initramfs: loads the modules that the disks need, and switches to the root file system.
 /bin/busybox --install -s /bin
 export PATH=/bin
 mount -t devtmpfs dev /dev

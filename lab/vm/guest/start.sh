@@ -1,5 +1,5 @@
 #!/bin/sh
-# The first program of the root file system, where that is not systemd: mounts what systemd would, and runs the command.
+# The init program of a virtual machine without systemd. Mounts the file systems that systemd would mount, and runs the test command.
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root LANG=C.UTF-8
 mkdir -p /dev/pts /dev/shm /run/lock /run/netns
 mount -t devpts -o gid=5,mode=620,ptmxmode=666 devpts /dev/pts

@@ -1,6 +1,6 @@
 #!/bin/sh
-# The first process of a machine made of namespaces: puts its files together, and takes in what others leave behind.
-# $1: the tree, $2: an empty folder, $3: the machine's name, $4: the folder of a site, if it has one
+# The init process of a test machine that runs in Linux namespaces. Mounts the machine's file systems, and reaps orphaned processes.
+# Arguments: $1 is the root file system, $2 an empty folder, $3 the host name, and $4 an optional folder shared with other machines.
 set -e
 mount -t tmpfs -o mode=755 tmpfs "$2"
 mkdir "$2/upper" "$2/work" "$2/root"
@@ -14,7 +14,7 @@ mkdir run/lock
 if [ -n "$4" ]; then
   mkdir site
   mount --bind "$4" site
-  # Semaphores of podman, and layers of images, which cannot lie on an overlay.
+  # podman's semaphores and container image layers cannot be stored on overlayfs, so these directories use tmpfs.
   for each in dev/shm var/lib/docker var/lib/containerd var/lib/containers; do
     mkdir -p "$each"
     mount -t tmpfs tmpfs "$each"

@@ -1,4 +1,4 @@
---- # the shop's front
+--- # the shop's frontend
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -9,7 +9,7 @@ spec:
       tier: front
   ingress:
     - {}
---- # and what is behind it
+--- # the shop's backend
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

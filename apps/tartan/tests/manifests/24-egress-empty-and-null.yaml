@@ -1,4 +1,4 @@
-# An empty list of rules does not make the policy one for egress ...
+# An empty list of rules does not make a policy apply to egress traffic.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -20,7 +20,7 @@ spec:
   egress: null
   policyTypes: []
 ---
-# ... its types do.
+# This policy applies to egress traffic, because `policyTypes` lists Egress.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -1,4 +1,4 @@
-# Written by a spreadsheet, which knows no whole numbers.
+# A spreadsheet may export a port number with a decimal point, such as 80.0.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

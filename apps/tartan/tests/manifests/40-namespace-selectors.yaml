@@ -23,7 +23,7 @@ spec:
         # every pod
         - namespaceSelector: {}
           podSelector: {}
-    # either of the two
+    # a peer may match either of the two selectors
     - from:
         - namespaceSelector:
             matchLabels:

@@ -23,7 +23,7 @@ spec:
 status:
   phase: Active
 ---
-# Some generators write the namespace into every object, this one too.
+# Some generators set `metadata.namespace` on every object, even on a Namespace.
 apiVersion: v1
 kind: Namespace
 metadata:

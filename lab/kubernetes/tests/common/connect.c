@@ -1,5 +1,5 @@
 // Looks up a name with the C library, and connects to its first address. Exits with 1 if the lookup fails, and with 2 if the
-// connection is not open within 900 ms, which is before a SYN is sent again.
+// connection is not open within 900 ms. That timeout is shorter than TCP's first SYN retransmission.
 #include <netdb.h>
 #include <sys/socket.h>
 #include <sys/time.h>

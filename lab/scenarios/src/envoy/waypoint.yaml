@@ -1,5 +1,5 @@
-# What Istio makes of a waypoint, as far as it matters to the authorizer. HBONE is HTTP/2 CONNECT inside mutual TLS: the first
-# listener unpacks it, and the second one sees the requests in it.
+# The parts of Istio's Envoy configuration for a waypoint (shared proxy) that affect authorization checks. The first listener
+# terminates the HBONE tunnel (HTTP/2 CONNECT inside mutual TLS). The second listener handles the requests from that tunnel.
 bootstrap_extensions:
 - name: envoy.bootstrap.internal_listener
   typed_config: {"@type": type.googleapis.com/envoy.extensions.bootstrap.internal_listener.v3.InternalListener}
@@ -66,7 +66,7 @@ static_resources:
             virtual_hosts:
             - {name: all, domains: ["*"], routes: [{match: {prefix: /}, route: {cluster: server}}]}
           http_filters:
-          # The annotation `ambient.istio.io/xfcc-include-client-identity`.
+          # This filter has the effect of Istio's annotation `ambient.istio.io/xfcc-include-client-identity`.
           - name: envoy.filters.http.header_mutation
             typed_config:
               "@type": type.googleapis.com/envoy.extensions.filters.http.header_mutation.v3.HeaderMutation

@@ -1,4 +1,4 @@
-# Plays ztunnel for a client in the same pod: what comes to 127.0.0.1:15001 goes to the waypoint by HBONE, for port 8080 of the server.
+# Simulates Istio's ztunnel in the client's pod. Connections to 127.0.0.1:15001 go through HBONE to the waypoint, for server port 8080.
 static_resources:
   listeners:
   - name: outbound

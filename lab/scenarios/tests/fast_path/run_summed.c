@@ -1,5 +1,5 @@
-// Runs a frame through a BPF program as if a network card had summed it (BPF_F_TEST_SKB_CHECKSUM_COMPLETE, Linux 6.11). The
-// kernel then verifies that the sum still matches the changed packet.
+// Runs a frame through a BPF program as if a network card had computed its checksum (BPF_F_TEST_SKB_CHECKSUM_COMPLETE, Linux 6.11). The
+// kernel then verifies that the checksum still matches the changed packet.
 //
 // Usage: run_summed PROGRAM_ID LINK_INDEX, with the frame's bytes in hexadecimal on standard input.
 

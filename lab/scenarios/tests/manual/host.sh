@@ -1,4 +1,4 @@
-# Prepares a host for the manual's commands. It has no service manager and no registry.
+# Prepares a test host to run the commands in the documentation. The host has no service manager and no image registry.
 cd /root
 ip address add "192.0.2.$NUMBER/24" dev eth0
 ip route add default via 192.0.2.254
@@ -6,7 +6,7 @@ echo 'nameserver 127.0.0.1' >/etc/resolv.conf
 mount -t tmpfs tmpfs /dev/shm
 dpkg -i "$PACKAGE"
 
-# Stands in for `systemctl start|stop|restart` of the agent and the engines. It returns when the service answers.
+# Replaces `systemctl start|stop|restart` for the agent, Docker and podman. The script returns when the service responds.
 cat >/usr/local/bin/systemctl <<'END'
 #!/bin/sh -eu
 for name; do :; done
@@ -30,7 +30,7 @@ timeout 60 sh -c "until $answers; do sleep 0.05; done" >/dev/null 2>&1
 END
 chmod +x /usr/local/bin/systemctl
 
-# `tartan init` configures the engines that it finds.
+# `tartan init` configures every container engine that it finds, so remove the engine that this test does not use.
 if [ "$ENGINE" = docker ]; then
   rm /usr/bin/podman
   systemctl start tartand
@@ -38,7 +38,7 @@ if [ "$ENGINE" = docker ]; then
 else
   rm -f /usr/bin/docker /usr/sbin/dockerd /usr/bin/dockerd /usr/bin/containerd
   mkdir -p /run/podman
-  # The pages' output must not depend on the test machine's cgroup version.
+  # The example output in the documentation must not depend on the test machine's cgroup version.
   printf '#!/bin/sh\nPODMAN_IGNORE_CGROUPSV1_WARNING=1 exec /usr/bin/podman "$@"\n' >/usr/local/bin/podman
   chmod +x /usr/local/bin/podman
   cat >/etc/containers/containers.conf.d/lab.conf <<'END'

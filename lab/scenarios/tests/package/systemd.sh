@@ -1,4 +1,4 @@
-# Runs in a virtual machine with systemd. $1: the step, $2: the folder of the package, $3: that of release 0.1.0
+# Runs in a virtual machine with systemd. $1 is the step to run, $2 the folder of the new package, and $3 the folder of release 0.1.0.
 call() { # COMMAND CONTAINER
   echo '{"cniVersion":"1.0.0","name":"tartan","type":"tartan-cni"}' |
     CNI_COMMAND=$1 CNI_CONTAINERID=$2 CNI_NETNS=/run/netns/$2 CNI_IFNAME=eth0 CNI_PATH=/opt/cni/bin /opt/cni/bin/tartan-cni
@@ -35,7 +35,7 @@ reports_to_watchdog() { test "$(monotonic Watchdog)" -gt "$(monotonic ActiveEnte
 install() {
   step booted
   uplink
-  # Release 0.1.0, with a plugin that was copied by hand, and a network.
+  # Installs release 0.1.0, copies its CNI plugin as a user would, and creates a network.
   dpkg -i "$2/tartan.deb"
   mkdir -p /opt/cni/bin /etc/tartan
   cp /usr/lib/cni/tartan-cni /opt/cni/bin
@@ -49,7 +49,7 @@ install() {
   add web
   add db
   step release 0.1.0 has two pods
-  # The upgrade, while packets go from one to the other a hundred times a second.
+  # Upgrades the package while one pod pings the other 100 times a second.
   ip netns exec web ping -i 0.01 "$(address db)" >/root/ping &
   ping=$!
   old=$(main_pid)
@@ -65,7 +65,7 @@ install() {
   step upgraded
   grep -q ours /etc/tartan/tartand.toml
   tartan endpoints | grep -q web
-  # The unit: ready when it says so, restarted when it dies, with a new configuration on request.
+  # Checks the systemd unit: the agent reports readiness, is restarted after a crash, and reloads its configuration on request.
   test "$(systemctl show -P Type tartand)" = notify
   wait_for reports_to_watchdog
   test -d /proc/sys/net/bridge
@@ -80,7 +80,7 @@ install() {
   test "$(main_pid)" = "$old"
   wait_for is_running
   step restarted and reloaded
-  # At the next boot a runtime starts containers before anybody looks whether the agent is there.
+  # Installs a mock container runtime that adds a container at the next boot, without checking that the agent is running.
   cat >/usr/local/bin/runtime <<'END'
 #!/bin/sh
 ip netns add boot
@@ -100,7 +100,7 @@ after_reboot() {
   uplink
   wait_for healthy
   tartan endpoints | grep -q boot
-  # What was there before the reboot is gone, and its addresses are free.
+  # The pods from before the reboot are gone, and their addresses are free.
   gone sh -c 'tartan endpoints | grep web'
   add late
   ip netns exec late ping -c 1 -W 2 "$(address boot)"

@@ -1,4 +1,5 @@
-# Runs in a virtual machine with systemd. $1: the step, $2: the folder of the package, and then: docker, podman
+# Runs in a virtual machine with systemd. $1 is the step to run, and $2 the folder of the package. Further arguments name the
+# container engines: docker, podman.
 wait_for() {
   for try in $(seq 300); do "$@" >/dev/null 2>&1 && return; sleep 0.5; done
   echo "not within 150 s: $*" >&2
@@ -13,13 +14,13 @@ uplink() {
   ip link set wire up
   ip route add default via 192.0.2.1
 }
-# It runs, or the agent says that Docker has given up.
+# Succeeds if the container is running, or if `tartan status` reports that Docker could not start the container.
 is_up_or_named() {
   [ "$($1 inspect -f '{{.State.Running}}' "$2")" = true ] || { [ $1 = docker ] && tartan status | grep -w "$2"; }
 }
 address() { $1 inspect -f '{{.NetworkSettings.Networks.tartan.IPAddress}}' "$2"; }
 page() { [ "$(busybox timeout 5 busybox wget -qO- "http://$(address $1 "$2")/")" = "$2" ]; }
-# A container of one engine is told the address of another's.
+# Succeeds if a container of the engine $1 resolves the name of a container of the engine $2.
 finds() { $1 exec "$1-db" nslookup "$2-web.tartan" | grep -wF "$(address $2 "$2-web")"; }
 has_containers() { [ "$(tartan endpoints -o json | grep -o '"pod"' | wc -l)" = "$1" ]; }
 
@@ -35,7 +36,7 @@ install() {
   shift
   for engine in "$@"; do
     case $engine in
-      # It has got a name server.
+      # Docker must restart to use the DNS server that `tartan init` has configured.
       docker) systemctl restart docker ;;
       # podman has no daemon that starts containers at boot.
       podman) systemctl enable --now podman-restart ;;

@@ -28,7 +28,7 @@ static long (*bpf_redirect_peer)(__u32 link, unsigned long flags) = (void *)155;
 
 char LICENSE[] SEC("license") = "GPL";
 
-// Returns the frame if it is TCP or UDP. ARP and neighbor discovery stay with the host.
+// Returns the frame if it is TCP or UDP. The host's kernel handles ARP and neighbor discovery.
 static inline __attribute__((always_inline)) __u8 *transport_frame(struct __sk_buff *skb)
 {
 	__u8 *frame = (void *)(long)skb->data;
